@@ -83,7 +83,6 @@ mod tests {
 
     use super::*;
 
-    // covers: UDS-C27
     #[tokio::test]
     async fn when_all_are_taken_the_one_that_is_silent_longest_goes() {
         let mut places = Places::default();

@@ -214,7 +214,6 @@ fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
 mod tests {
     use super::*;
 
-    // covers: UDS-C41
     #[test]
     fn all_addresses_are_those_that_the_node_has() {
         let instead = |address: &str, error: Errno| {

@@ -107,7 +107,6 @@ mod tests {
 
     use super::*;
 
-    // covers: UDS-N6
     #[tokio::test]
     async fn without_a_broker_the_answer_is_that_there_is_none() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -97,7 +97,6 @@ mod tests {
         bucket.take_at(at_ms * 1_000_000, amount, rate, u64::MAX).expect("any wait is fine")
     }
 
-    // covers: C9b
     #[test]
     fn a_seconds_worth_passes_at_once_and_one_more_waits_for_its_turn() {
         let bucket = Bucket::default();
@@ -109,7 +108,6 @@ mod tests {
         assert_eq!(take(&bucket, 1_000, 1, 10), NONE, "after a second there is room again");
     }
 
-    // covers: C9b
     #[test]
     fn what_is_not_taken_is_lost_after_a_second() {
         let bucket = Bucket::default();
@@ -117,7 +115,6 @@ mod tests {
         assert_eq!(take(&bucket, 60_000, 500, 1000), Duration::from_millis(500));
     }
 
-    // covers: C9b
     #[test]
     fn a_take_that_would_wait_too_long_takes_nothing() {
         let bucket = Bucket::default();
@@ -126,7 +123,6 @@ mod tests {
         assert_eq!(bucket.take_at(0, 1, 10, 100_000_000), Some(Duration::from_millis(100)));
     }
 
-    // covers: C9b
     #[test]
     fn what_is_given_back_can_be_taken_again() {
         let bucket = Bucket::default();
@@ -136,7 +132,6 @@ mod tests {
         assert_eq!(bucket.take_at(0, 1, 10, 0), None);
     }
 
-    // covers: C9b
     #[test]
     fn threads_get_together_what_the_rate_gives() {
         let bucket = Bucket::default();

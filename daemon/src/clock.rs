@@ -77,7 +77,6 @@ fn jump(before: (SystemTime, Duration), now: (SystemTime, Duration)) -> Option<(
 mod tests {
     use super::*;
 
-    // covers: E9b
     #[test]
     fn a_clock_that_is_set_is_told_and_one_that_drifts_is_not() {
         let at = |wall: u64, up: u64| (SystemTime::UNIX_EPOCH + Duration::from_secs(wall), Duration::from_secs(up));

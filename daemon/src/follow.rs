@@ -176,7 +176,6 @@ mod tests {
         vec![(PathBuf::from("file"), Some(fingerprint))]
     }
 
-    // covers: A12c
     #[test]
     fn a_file_that_is_being_written_is_read_when_it_has_come_to_rest() {
         let mut changes = Changes::default();

@@ -166,7 +166,6 @@ impl Display for Sample {
 mod tests {
     use super::*;
 
-    // covers: S7a
     #[test]
     fn what_threads_count_is_added_up_and_who_has_gone_is_forgotten() {
         let counts = Counts::<bool, u64>::default();
@@ -181,7 +180,6 @@ mod tests {
         assert_eq!(counts.sum(|_| true).len(), 1, "also when it is known again");
     }
 
-    // covers: S7a
     #[test]
     fn a_sheet_is_text_that_prometheus_reads() {
         let mut sheet = Sheet::default();
@@ -196,7 +194,6 @@ mod tests {
         assert_eq!(sent.to_string(), text);
     }
 
-    // covers: F3e
     #[test]
     fn the_numbers_of_two_instances_are_one_text_that_prometheus_reads() {
         let mut all = Sheet::default();

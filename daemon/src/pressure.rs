@@ -142,7 +142,6 @@ mod tests {
         io::Error::from_raw_os_error(nix::libc::EMFILE)
     }
 
-    // covers: C10a
     #[test]
     fn rests_grow_from_5_ms_to_1_s_and_start_anew_after_a_success() {
         let pressure = Pressure::default();
@@ -153,7 +152,6 @@ mod tests {
         assert_eq!(trouble.begin(&full(), "a port"), FIRST_REST);
     }
 
-    // covers: C10a
     #[test]
     fn the_process_is_under_pressure_while_any_loop_is() {
         let pressure = Pressure::default();

@@ -142,7 +142,6 @@ mod tests {
         thread.join().expect("joins").expect_err("the sender is gone");
     }
 
-    // covers: D9j
     #[test]
     fn one_capability_is_left_and_none_can_come_back() {
         // Capabilities and no_new_privs belong to the thread; memory privacy to the process, which is harmless here.

@@ -155,7 +155,6 @@ impl fmt::Display for Report {
 mod tests {
     use super::*;
 
-    // covers: A12
     #[test]
     fn a_byte_that_is_not_utf8_has_a_place_and_a_remedy() {
         let report = text("rules.yaml", b"rules:\n- \xc3\xa4\xff\n").expect_err("refused");

@@ -127,7 +127,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-U7, UDS-U20
     #[test]
     fn a_socket_is_opened_and_all_else_says_what_it_is() {
         let pod = Pod::new();
@@ -157,7 +156,6 @@ mod tests {
         assert_eq!(pod.open("app.sock").err(), Some(Refusal::Absent), "left over by an app that has ended");
     }
 
-    // covers: UDS-U22
     #[test]
     fn nobody_calls_where_the_app_calls_out() {
         let pod = Pod::new();

@@ -282,7 +282,6 @@ mod tests {
         all[0].clone()
     }
 
-    // covers: UDS-U22
     #[test]
     fn the_path_of_a_socket_becomes_an_authority_and_nothing_else_changes() {
         // Path with `/`, a name in words as the library of C writes it, and the same from the table.
@@ -296,7 +295,6 @@ mod tests {
         assert!(seen.contains("/x") && seen.contains("/y"), "{seen}");
     }
 
-    // covers: UDS-U22
     #[test]
     fn it_is_found_behind_padding_priority_and_in_continuations() {
         let value = [&[0x41][..], &text("/run/mesh.sock")].concat();
@@ -308,7 +306,6 @@ mod tests {
         assert_eq!(seen.matches('/').count(), 4, "padding and pings are as they were: {seen}");
     }
 
-    // covers: UDS-U22
     #[test]
     fn localhost_names_the_socket_with_a_port_as_well() {
         for named in ["localhost", "LocalHost", "localhost:8080", "=run=mesh.sock", "%2Frun%2Fmesh.sock"] {
@@ -319,7 +316,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-C21
     #[test]
     fn where_any_name_will_do_a_coded_one_becomes_a_plain_host_of_its_length() {
         let coded = [&[0x41, 0x83, 0x62, 0xff, 0x1f, 0x04][..], &text("/a/b")].concat();

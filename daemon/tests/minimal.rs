@@ -23,7 +23,6 @@ fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
 }
 
-// covers: S1
 #[test]
 fn a_daemon_needs_little_of_its_own() {
     let dir = tempfile::tempdir().expect("a folder");

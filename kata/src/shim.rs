@@ -192,7 +192,6 @@ fn is_id(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    // covers: F8d
     #[test]
     fn only_places_of_guests_are_taken() {
         assert_eq!(parse("vsock://2628234330:1024"), Some(Place::Vsock { cid: 2_628_234_330 }));
@@ -216,7 +215,6 @@ mod tests {
         assert_eq!(parse(&format!("hvsock:///{}:1024", "x".repeat(LONGEST_PATH))), None);
     }
 
-    // covers: F8d
     #[test]
     fn an_answer_that_is_cut_is_none() {
         let answer = b"HTTP/1.0 200 OK\r\nContent-Length: 15\r\n\r\nvsock://55:1024";
@@ -226,7 +224,6 @@ mod tests {
         assert_eq!(read(b"vsock://55:1024"), None);
     }
 
-    // covers: F8d
     #[test]
     fn an_id_leads_to_no_other_folder() {
         assert!(is_id("340b412c97bf1375cdda56bfa8f18c8a") && is_id("a_b.c-1"));

@@ -1,5 +1,4 @@
 //! `nova-cni` as a container runtime calls it, with an IPAM plugin that is a script.
-// covers: F8e
 
 use std::fs;
 use std::io::Write;

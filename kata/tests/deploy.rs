@@ -1,5 +1,4 @@
 //! The files of `deploy/kata`, as far as programs of this project read them.
-// covers: F8f
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,5 +1,4 @@
 //! A node's agent gives a guest its configuration, through the muxer of a VMM.
-// covers: F8c
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -137,7 +136,6 @@ fn programs() -> Option<PathBuf> {
     is_there.then_some(folder)
 }
 
-// covers: F8a, F8b
 #[tokio::test]
 async fn a_real_guest_serves_by_what_the_agent_pushed_and_tells_the_next_one_so() {
     let Some(programs) = programs() else {

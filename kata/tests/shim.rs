@@ -1,5 +1,4 @@
 //! Both shims of Kata, played by a socket: where is the guest?
-// covers: F8d
 
 use std::fs;
 use std::io::{Read, Write};

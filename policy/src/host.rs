@@ -209,7 +209,6 @@ mod tests {
 
     use super::*;
 
-    // covers: A7a
     #[test]
     fn hosts_with_two_readings_are_refused() {
         for bad in [

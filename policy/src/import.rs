@@ -104,7 +104,6 @@ mod tests {
     use super::*;
     use crate::testing::{CASE_WORKLOADS, data};
 
-    // covers: B1f
     #[test]
     fn names_that_are_no_workloads_are_all_reported() {
         assert!(Callers::from_json("[]").is_err() && Callers::from_json("{\"a\": \"b\"}").is_err());
@@ -113,7 +112,6 @@ mod tests {
         assert_eq!(mistakes.len(), 4, "{mistakes:?}");
     }
 
-    // covers: B1f
     #[test]
     fn a_map_becomes_rules_that_compile_to_the_same_pairs() {
         let map = r#"{"allowed_callers": {"service-a": ["x", "spiffe://n/t/t/w/x", "new"], "new": ["service-a"]}}"#;
@@ -125,7 +123,6 @@ mod tests {
         assert_eq!(rules.matches("id: ").count(), 3, "{rules}");
     }
 
-    // covers: B1f
     #[test]
     fn ids_stay_unique_whatever_the_names_spell() {
         let long = "a".repeat(60);

@@ -105,7 +105,6 @@ fn decoded(text: &str) -> String {
 mod tests {
     use super::*;
 
-    // covers: B11c
     #[test]
     fn methods_and_overrides_are_refused_in_every_spelling() {
         for (method, query, want) in [

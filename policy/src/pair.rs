@@ -396,7 +396,6 @@ mod tests {
         inputs.iter().map(one).collect()
     }
 
-    // covers: B11c
     #[test]
     fn texts_that_are_no_pairs_say_how_to_write_one() {
         for bad in [
@@ -428,7 +427,6 @@ mod tests {
         assert!(matches!(&unclear, Err(PairError::Port { known, .. }) if known.len() > 1), "{unclear:?}");
     }
 
-    // covers: B11c
     #[test]
     fn a_name_that_does_not_exist_leads_to_the_one_that_was_meant() {
         let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
@@ -448,7 +446,6 @@ mod tests {
         assert!(explain::explain(&policy, &input).hint.contains("did you mean service-a?"));
     }
 
-    // covers: B11c
     #[test]
     fn a_pair_is_asked_at_both_of_its_ends() {
         let both = asked("x -> service-a GET /v1/orders/42");
@@ -460,7 +457,6 @@ mod tests {
         assert_eq!(asked("x -> service-a:https POST /v1/orders/1"), asked("x -> service-a:443 POST /v1/orders/1"));
     }
 
-    // covers: B11c
     #[test]
     fn outside_hosts_identities_and_addresses_have_one_end_here() {
         for (text, wanted) in [
@@ -478,7 +474,6 @@ mod tests {
         }
     }
 
-    // covers: B11c
     #[test]
     fn where_rules_ask_for_the_callers_address_it_is_asked_about_or_has_to_be_given() {
         let rules = "rules:\n- {id: near, tenant: t, from: {workload: x, cidr: 10.0.0.0/30}, to: {workload: a, port: web}, http: {methods: [PUT]}}\n";

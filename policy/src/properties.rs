@@ -248,7 +248,6 @@ fn load(rules: &[RuleText], node: &str) -> Policy {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    // covers: A5b
     #[test]
     fn the_explanation_says_what_the_engine_says(
         rules in prop::collection::vec(rule(), 0..10), seed in any::<u64>(),
@@ -272,7 +271,6 @@ proptest! {
         }
     }
 
-    // covers: A5b, B2a
     #[test]
     fn the_callers_egress_and_the_callees_ingress_agree(
         rules in prop::collection::vec(rule(), 0..10),

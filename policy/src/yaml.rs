@@ -221,7 +221,6 @@ mod tests {
         report.problems.iter().map(ToString::to_string).collect()
     }
 
-    // covers: A12
     #[test]
     fn yaml_tricks_are_refused_with_their_place() {
         let bomb = format!("a: {}1{}", "[".repeat(40), "]".repeat(40));

@@ -10,7 +10,6 @@ use std::process::{Command, Output};
 use cli_support::{build, code, data, folder, json, run, verify, words};
 use serde_json::Value;
 
-// covers: A5a
 #[test]
 fn verify_says_why_with_exit_code_2_and_json() {
     let dir = folder();
@@ -37,7 +36,6 @@ fn verify_says_why_with_exit_code_2_and_json() {
     }
 }
 
-// covers: A5b, A9
 #[test]
 fn decide_and_explain_answer_for_people_and_programs() {
     let dir = folder();
@@ -74,7 +72,6 @@ fn decide_and_explain_answer_for_people_and_programs() {
     assert_eq!(answer["rules"][0]["tests"][0]["got"], "b.t.nova:443");
 }
 
-// covers: B11e
 #[test]
 fn what_a_node_recorded_is_decided_whichever_trust_domain_the_node_has() {
     let dir = folder();
@@ -91,7 +88,6 @@ fn what_a_node_recorded_is_decided_whichever_trust_domain_the_node_has() {
     }
 }
 
-// covers: A5c, A12
 #[test]
 fn lint_reports_everything_and_build_changes_nothing() {
     let dir = folder();
@@ -113,7 +109,6 @@ fn lint_reports_everything_and_build_changes_nothing() {
     assert_eq!(names.len(), 6, "nothing is left behind: {names:?}");
 }
 
-// covers: B5g
 #[test]
 fn build_writes_no_bundle_that_takes_a_node_too_long() {
     let dir = folder();
@@ -131,7 +126,6 @@ fn build_writes_no_bundle_that_takes_a_node_too_long() {
     assert!(said.contains("thousands of rules") && !dir.join("large.tar.gz").exists(), "{said}");
 }
 
-// covers: A5a
 #[test]
 fn every_build_has_a_greater_serial_and_keys_are_private() {
     let dir = folder();
@@ -174,7 +168,6 @@ fn a_directory_can_be_signed_and_a_target_canonicalised() {
     assert_eq!((code(&good), String::from_utf8_lossy(&good.stdout).trim()), (Some(0), "/v1/orders?x=1"));
 }
 
-// covers: B9a
 #[test]
 fn a_list_of_what_is_in_use_that_says_nothing_is_refused() {
     let dir = change();
@@ -192,7 +185,6 @@ fn a_list_of_what_is_in_use_that_says_nothing_is_refused() {
     }
 }
 
-// covers: B4c
 #[test]
 fn keygen_never_takes_a_key_away_unasked() {
     let dir = folder();
@@ -215,7 +207,6 @@ fn keygen_never_takes_a_key_away_unasked() {
     assert_eq!(code(&forced), Some(0), "{forced:?}");
 }
 
-// covers: A12
 #[test]
 fn a_misspelt_node_and_a_serial_without_a_successor_do_not_pass_in_silence() {
     let dir = folder();
@@ -284,7 +275,6 @@ const KEYS: &str = "--keys bundle-keys.json";
 const BOSS: &str = "--keys bundle-keys.json --key boss.pem --key-id boss";
 const APPROVED: &str = "--keys bundle-keys.json --approval approval.json --approvers approvers.json";
 
-// covers: B9a, B9d
 #[test]
 fn review_exits_3_on_a_risk_and_0_on_what_publishes() {
     let dir = change();
@@ -309,7 +299,6 @@ fn review_exits_3_on_a_risk_and_0_on_what_publishes() {
     }
 }
 
-// covers: B9d
 #[test]
 fn nothing_is_approved_without_checked_signatures() {
     let dir = change();
@@ -331,7 +320,6 @@ fn nothing_is_approved_without_checked_signatures() {
     }
 }
 
-// covers: B9c, B9d
 #[test]
 fn an_approval_is_somebody_elses_and_counts_for_one_change() {
     let dir = change();
@@ -365,7 +353,6 @@ fn an_approval_is_somebody_elses_and_counts_for_one_change() {
     assert_eq!((code(&got), json(&got)["approval_refused"]["reason"].as_str()), (Some(3), Some("bad_form")), "{got:?}");
 }
 
-// covers: B4e
 #[test]
 fn bundle_verify_gives_the_vectors_their_codes_by_exit_code_and_json() {
     let vectors = data("opa-bundle-vectors");
@@ -390,7 +377,6 @@ fn bundle_verify_gives_the_vectors_their_codes_by_exit_code_and_json() {
     }
 }
 
-// covers: B11e
 #[test]
 fn eval_reads_its_input_from_an_argument_a_file_and_standard_input() {
     use std::io::Write;
@@ -422,7 +408,6 @@ fn eval_reads_its_input_from_an_argument_a_file_and_standard_input() {
     }
 }
 
-// covers: B11e
 #[test]
 fn path_prints_the_canonical_path_or_the_refusal_and_its_code() {
     let dir = tempfile::tempdir().expect("a folder");

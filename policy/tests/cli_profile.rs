@@ -37,7 +37,6 @@ fn reason(output: &Output) -> String {
     json(output)["reason"].as_str().unwrap_or_default().to_owned()
 }
 
-// covers: G7a, G7b, G7c
 #[test]
 fn a_recorded_app_gets_a_signed_profile_after_both_approvals() {
     let dir = folder();
@@ -76,7 +75,6 @@ fn a_recorded_app_gets_a_signed_profile_after_both_approvals() {
     assert_eq!(code(&same), Some(0), "{same:?}");
 }
 
-// covers: G1b
 #[test]
 fn profiles_go_out_to_container_runtimes_and_come_back() {
     let dir = folder();

@@ -183,7 +183,6 @@ pub fn decode_answer(message: &[u8]) -> Result<Result<(), Refusal>, Malformed> {
 mod tests {
     use super::*;
 
-    // covers: UDS-N6
     #[test]
     fn messages_are_read_as_they_were_written_and_others_are_none() {
         let question = |what| Question {

@@ -380,7 +380,6 @@ mod tests {
         (out, error)
     }
 
-    // covers: A4 (framed mode)
     #[test]
     fn only_fin_is_an_end_and_everything_else_is_an_error() {
         run(async {
@@ -432,7 +431,6 @@ mod tests {
         });
     }
 
-    // covers: A4 (half-close)
     #[test]
     fn after_shutdown_the_answer_still_comes() {
         run(async {
@@ -504,7 +502,6 @@ mod tests {
         });
     }
 
-    // covers: C11e
     #[test]
     fn a_stream_that_is_aborted_in_an_announced_record_says_nothing_that_nobody_sent() {
         run(async {

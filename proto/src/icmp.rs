@@ -78,7 +78,6 @@ mod tests {
 
     use super::*;
 
-    // covers: D10e
     #[test]
     fn the_layout_is_as_documented() {
         let echo = Echo { destination: Ipv4Addr::new(10, 64, 3, 1), id: 0x1234, sequence: 7 };
@@ -87,7 +86,6 @@ mod tests {
     }
 
     proptest! {
-        // covers: D10e, D15a
         #[test]
         fn fuzz_smoke_no_bytes_panic_and_what_parses_round_trips(bytes in any::<[u8; LEN]>()) {
             match Message::parse(bytes) {

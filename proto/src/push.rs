@@ -116,7 +116,6 @@ impl AnswerHead {
 mod tests {
     use super::*;
 
-    // covers: F8b
     #[test]
     fn a_configuration_has_a_length_and_it_is_bounded() {
         for bad in [0, MAX + 1, usize::MAX] {
@@ -130,7 +129,6 @@ mod tests {
         }
     }
 
-    // covers: F8b
     #[test]
     fn answers_round_trip_and_everything_else_is_none() {
         for answer in [Answer::Ready, Answer::Refused("relay_uid is 0".into()), Answer::Taken] {
@@ -145,7 +143,6 @@ mod tests {
         }
     }
 
-    // covers: F8b
     #[test]
     fn a_long_text_is_cut_between_letters() {
         let bytes = Answer::Refused("é".repeat(MAX_TEXT)).encode();

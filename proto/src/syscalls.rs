@@ -171,7 +171,6 @@ mod tests {
         body
     }
 
-    // covers: G3a
     #[test]
     fn what_is_sent_can_be_read_also_bytes_that_are_no_text() {
         let file = |path: &[u8], sha256| File { path: path.to_vec(), sha256 };
@@ -202,7 +201,6 @@ mod tests {
         }
     }
 
-    // covers: G3a
     #[test]
     fn what_is_too_long_or_too_much_is_refused() {
         assert_eq!(parse_head([0, 0, 0, 0]), Err(BadMessage));
@@ -221,7 +219,6 @@ mod tests {
         assert!(Answer::decode(body(&plan(0).encode())).is_err(), "a filter without any");
     }
 
-    // covers: G3a
     #[test]
     fn without_a_loader_a_start_is_what_older_nodes_read_and_write() {
         let told = |loader: &[u8]| {
@@ -236,7 +233,6 @@ mod tests {
     }
 
     proptest! {
-        // covers: G3a
         #[test]
         fn any_bytes_are_a_message_that_is_written_the_same_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(question) = Question::decode(&bytes) {

@@ -247,7 +247,6 @@ mod tests {
         resolve(Path::new(ROOT), Some(&pod()), &volumes(), request)
     }
 
-    // covers: UDS-U1, UDS-C26
     #[test]
     fn only_one_clean_name_in_the_volume_of_the_driver_is_a_socket() {
         assert_eq!(of("uds/app.sock"), Ok(Path::new(ROOT).join(pod().as_str()).join("app.sock")));
@@ -274,7 +273,6 @@ mod tests {
         assert_eq!(resolve(Path::new(ROOT), None, &volumes(), "uds/a"), Err(Reason::NoUid));
     }
 
-    // covers: UDS-R4, UDS-U2, UDS-C28
     #[test]
     fn a_name_may_have_54_bytes_and_less_below_a_longer_root() {
         assert_eq!(MAX_FILE, 54);
@@ -289,7 +287,6 @@ mod tests {
         assert_eq!(at("/run/aether/uds2", 54), Err(Reason::PathTooLong));
     }
 
-    // covers: UDS-U22
     #[test]
     fn the_sockets_on_which_apps_call_out_have_names_that_no_app_serves_on() {
         let to_call = SocketFile::to_call("db.t.nova", 5432).expect("short");
@@ -301,7 +298,6 @@ mod tests {
         assert_eq!(SocketFile::to_call(&longest, 443), None);
     }
 
-    // covers: UDS-R7, UDS-U12, UDS-U13
     #[test]
     fn the_annotation_counts_before_any_policy_and_of_policies_the_smallest_name() {
         let policies = [("b", "uds/b"), ("a", "uds/a"), ("c", "uds/c")];

@@ -11,7 +11,6 @@ use common::{Guest, TOKEN, eventually};
 use nix::unistd::geteuid;
 use nova_proto::hello::{Kind, Status};
 
-// covers: UDS-N4
 #[test]
 fn a_socket_that_is_closed_to_the_relay_is_told_from_one_on_which_nobody_listens() {
     let mut guest = Guest::new(true, |_| ());
@@ -33,7 +32,6 @@ fn a_socket_that_is_closed_to_the_relay_is_told_from_one_on_which_nobody_listens
     assert_eq!(answer(), Some(Status::Ok));
 }
 
-// covers: UDS-N4
 #[test]
 fn of_other_groups_the_relay_is_only_in_the_one_of_the_sockets() {
     if !geteuid().is_root() {

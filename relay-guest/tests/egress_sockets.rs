@@ -33,7 +33,6 @@ fn dial(guest: &Guest, name: &str) -> UnixStream {
     stream
 }
 
-// covers: D3a, D3b
 #[test]
 fn each_socket_says_what_it_leads_to() {
     let mut guest = guest(true);
@@ -54,7 +53,6 @@ fn each_socket_says_what_it_leads_to() {
     }
 }
 
-// covers: D3a
 #[test]
 fn connections_of_sockets_count_against_the_same_bound() {
     let mut guest = guest(false);
@@ -71,7 +69,6 @@ fn connections_of_sockets_count_against_the_same_bound() {
     assert_eq!(host.accept().0.kind, Kind::Dependency, "and has its turn");
 }
 
-// covers: D3c
 #[test]
 fn a_relay_that_is_handed_fewer_sockets_than_it_is_told_of_does_not_start() {
     let mut guest = guest(true);
@@ -92,7 +89,6 @@ fn pass_descriptor(over: &UnixStream) -> Result<usize, Errno> {
     sendmsg(over, &[IoSlice::new(b"x")], &mut control, SendFlags::NOSIGNAL)
 }
 
-// covers: D3c
 #[test]
 fn the_app_passes_no_descriptor_to_the_relay_which_would_have_to_close_it() {
     let mut guest = guest(true);

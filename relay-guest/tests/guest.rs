@@ -94,7 +94,6 @@ fn said(output: &Output) -> (String, String) {
     (text(&output.stdout), text(&output.stderr))
 }
 
-// covers: D2a, D2b
 #[test]
 fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
     let script = r#"
@@ -115,7 +114,6 @@ fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
     }
 }
 
-// covers: D3b, D3c
 #[test]
 fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
     let script = r#"
@@ -179,7 +177,6 @@ fn answer_pings(mut host: Host) -> mpsc::Receiver<Echo> {
     told
 }
 
-// covers: D10a, D10b, D10d
 #[test]
 fn an_app_without_privileges_pings_and_gets_its_own_bytes_back() {
     if std::env::var_os(APP).is_some() {
@@ -248,7 +245,6 @@ fn receive(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
     (peer, u16::from_be_bytes([message[6], message[7]]), message[8..length].to_vec())
 }
 
-// covers: D10a
 #[test]
 fn the_ping_program_of_this_machine_works_in_a_guest() {
     let test = "the_ping_program_of_this_machine_works_in_a_guest";
@@ -272,7 +268,6 @@ fn the_ping_program_of_this_machine_works_in_a_guest() {
     assert_eq!(told.iter().count(), 3);
 }
 
-// covers: D10a
 #[test]
 fn a_guest_without_tun_devices_says_what_it_needs() {
     let guest = pinging(&["/bin/true"]);

@@ -1,5 +1,4 @@
 //! nova-init as a process guest, in a user and network namespace of its own.
-// covers: A4
 
 mod common;
 
@@ -132,7 +131,6 @@ fn the_app_finds_its_address_its_names_its_proxy_and_no_privileges() {
     assert_eq!(mode & 0o777, 0o644);
 }
 
-// covers: A4g
 #[test]
 fn the_apps_variables_count_for_no_program_but_the_app() {
     let guest = Guest::new("exit 0");
@@ -142,7 +140,6 @@ fn the_apps_variables_count_for_no_program_but_the_app() {
     assert_eq!(complaints, 1, "each program that would load it says so: {output:?}");
 }
 
-// covers: A4i
 #[test]
 fn an_app_on_the_port_of_a_dependency_is_told_how_to_get_it() {
     let guest = Guest::new("exit 0");
@@ -194,7 +191,6 @@ fn the_guest_ends_when_its_relay_does() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("relay ended with code 137"), "{output:?}");
 }
 
-// covers: A4h
 #[test]
 fn an_app_that_has_left_its_group_is_killed_as_soon_as_its_relay_has_ended() {
     if std::env::var_os(APP).is_some() {
@@ -229,7 +225,6 @@ fn on_sigterm_the_app_ends_first_and_its_code_is_carried() {
     assert_eq!(output.status.code(), Some(7), "{output:?}");
 }
 
-// covers: A4e
 #[test]
 fn the_nodes_agent_ends_the_app_with_the_token_of_this_boot_and_nobody_without() {
     let guest = Guest::new("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");

@@ -1,5 +1,4 @@
 //! The relay as a process, seen from its host and from its app.
-// covers: A4
 
 mod common;
 
@@ -163,7 +162,6 @@ fn a_server_that_speaks_first_is_heard() {
     assert_eq!(read_exact(&app, 3), b"220");
 }
 
-// covers: A4 (half-close)
 #[test]
 fn half_close_is_carried_in_both_directions_with_records() {
     let (guest, mut host) = Guest::started(true);
@@ -270,7 +268,6 @@ fn an_ingress_socket_is_reached_by_name() {
     assert_eq!(read_to_end(stream), b"hi");
 }
 
-// covers: L1d
 #[test]
 fn of_a_thousand_connections_those_above_the_bound_wait_and_the_host_still_gets_in() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("limit");

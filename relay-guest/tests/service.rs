@@ -105,7 +105,6 @@ fn refusal(answer: Answer) -> String {
     }
 }
 
-// covers: F8a, F8b
 #[test]
 fn the_first_configuration_is_served_and_the_second_pusher_learns_that_he_was_not_the_first() {
     let service = Service::start();
@@ -116,7 +115,6 @@ fn the_first_configuration_is_served_and_the_second_pusher_learns_that_he_was_no
     assert_eq!(service.push(&service.config()), Answer::Taken);
 }
 
-// covers: F8b
 #[test]
 fn a_connection_without_a_byte_and_one_that_is_cut_are_no_configuration() {
     let service = Service::start();
@@ -128,7 +126,6 @@ fn a_connection_without_a_byte_and_one_that_is_cut_are_no_configuration() {
     assert_eq!(service.push(&service.config()), Answer::Ready);
 }
 
-// covers: F8b
 #[test]
 fn a_mistake_comes_back_as_text_and_the_next_configuration_may_be_right() {
     let service = Service::start();
@@ -147,7 +144,6 @@ fn a_mistake_comes_back_as_text_and_the_next_configuration_may_be_right() {
     assert_eq!(service.push(&service.config()), Answer::Ready);
 }
 
-// covers: F8b
 #[test]
 fn a_configuration_that_is_too_long_is_refused_before_it_is_read() {
     let service = Service::start();
@@ -158,7 +154,6 @@ fn a_configuration_that_is_too_long_is_refused_before_it_is_read() {
     assert_eq!(service.push(&service.config()), Answer::Ready);
 }
 
-// covers: F8a
 #[test]
 fn a_service_ends_with_its_relay() {
     let service = Service::start();
@@ -170,7 +165,6 @@ fn a_service_ends_with_its_relay() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("relay ended with code 137"), "{output:?}");
 }
 
-// covers: F8a
 #[test]
 fn a_service_that_is_told_to_stop_ends_well_and_takes_its_relay_along() {
     let service = Service::start();
@@ -182,7 +176,6 @@ fn a_service_that_is_told_to_stop_ends_well_and_takes_its_relay_along() {
     assert!(!PathBuf::from(format!("/proc/{relay}")).exists(), "the relay outlived it");
 }
 
-// covers: F8a
 #[test]
 fn a_relay_that_is_not_ready_in_the_configured_time_is_told_and_ends_the_guest() {
     let service = Service::start();
@@ -198,7 +191,6 @@ fn a_relay_that_is_not_ready_in_the_configured_time_is_told_and_ends_the_guest()
     assert_eq!(service.end().status.code(), Some(78));
 }
 
-// covers: F8f
 #[test]
 fn the_configuration_of_the_document_is_that_of_a_service() {
     let document = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs").join("kata.md");
@@ -208,7 +200,6 @@ fn the_configuration_of_the_document_is_that_of_a_service() {
     assert!(config.is_service() && config.powers_off());
 }
 
-// covers: F8c
 #[test]
 fn the_token_is_in_no_command_line_and_no_environment() {
     let service = Service::start();

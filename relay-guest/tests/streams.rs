@@ -38,7 +38,6 @@ fn read_records(mut stream: &UnixStream) -> Vec<u8> {
     }
 }
 
-// covers: D2c
 #[test]
 fn an_answer_that_starts_after_the_end_of_the_request_arrives_whole() {
     let answer = pattern(MEBIBYTE);
@@ -66,7 +65,6 @@ fn an_answer_that_starts_after_the_end_of_the_request_arrives_whole() {
     });
 }
 
-// covers: D2c
 #[test]
 fn connections_that_both_sides_close_at_once_take_no_later_one_with_them() {
     let (guest, mut host) = Guest::started(true);
@@ -80,7 +78,6 @@ fn connections_that_both_sides_close_at_once_take_no_later_one_with_them() {
     }
 }
 
-// covers: D2c
 #[test]
 fn an_answer_arrives_whole_although_its_reader_says_more_than_anybody_wants() {
     let answer = pattern(MEBIBYTE);
@@ -147,7 +144,6 @@ fn read_slowly_and_talk(app: &mut TcpStream) -> Vec<u8> {
     }
 }
 
-// covers: D2c
 #[test]
 fn the_tail_of_an_upload_arrives_although_its_sender_is_gone_and_its_reader_slow() {
     let body = pattern(4 * MEBIBYTE);
@@ -172,7 +168,6 @@ fn the_tail_of_an_upload_arrives_although_its_sender_is_gone_and_its_reader_slow
     sender.join().expect("no panic");
 }
 
-// covers: C11k
 #[test]
 fn a_long_answer_before_a_reset_reaches_a_slow_app_whole() {
     let answer = pattern(MEBIBYTE);
@@ -204,7 +199,6 @@ impl Read for Slow<'_> {
     }
 }
 
-// covers: D2c
 #[test]
 fn what_the_app_says_at_once_comes_right_behind_the_status() {
     let (guest, _host) = Guest::started(false);

@@ -117,7 +117,6 @@ exit 3"#;
 
 const LOOK: &str = "env; cat $DIR/trust/ca.pem $SSL_CERT_FILE; exit 42";
 
-// covers: D6d
 #[test]
 fn without_an_answer_the_app_starts_without_a_ca_and_that_is_said() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
@@ -129,7 +128,6 @@ fn without_an_answer_the_app_starts_without_a_ca_and_that_is_said() {
     assert!(!guest.path("trust").exists());
 }
 
-// covers: D6d
 #[test]
 fn where_nothing_is_intercepted_nothing_changes_for_the_app() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
@@ -142,7 +140,6 @@ fn where_nothing_is_intercepted_nothing_changes_for_the_app() {
     assert!(!guest.path("trust").exists());
 }
 
-// covers: D6d
 #[test]
 fn the_app_finds_the_ca_in_every_form_that_its_programs_read() {
     let guest = Guest::new(LOOK, &[15001]);
@@ -175,7 +172,6 @@ fn the_app_finds_the_ca_in_every_form_that_its_programs_read() {
     assert!(store.windows(3).any(|bytes| bytes == [1, 2, 3]), "the certificate is in it");
 }
 
-// covers: D6d
 #[test]
 fn each_instance_of_the_supervisor_is_asked_for_its_own_ca() {
     let guest = Guest::new(LOOK, &[15001, 15002]);
@@ -190,7 +186,6 @@ fn each_instance_of_the_supervisor_is_asked_for_its_own_ca() {
     });
 }
 
-// covers: D6d
 #[test]
 fn an_instance_that_is_not_there_does_not_hold_the_app_up() {
     let guest = Guest::new(LOOK, &[15001, 15002]);
@@ -204,7 +199,6 @@ fn an_instance_that_is_not_there_does_not_hold_the_app_up() {
     });
 }
 
-// covers: D6k
 #[test]
 fn a_ca_that_comes_later_is_installed_while_the_app_runs_and_the_supervisor_hears_of_it() {
     let guest = Guest::new(WAIT, &[15001]);
@@ -228,7 +222,6 @@ fn a_ca_that_comes_later_is_installed_while_the_app_runs_and_the_supervisor_hear
     assert!([[1, 2, 3], [4, 5, 6]].iter().all(|bytes| store.windows(3).any(|window| window == bytes)));
 }
 
-// covers: D6m
 #[test]
 fn a_supervisor_that_was_restarted_is_asked_again_and_its_word_replaces_the_old_one() {
     let guest = Guest::new(WAIT, &[15001]);
@@ -252,7 +245,6 @@ fn a_supervisor_that_was_restarted_is_asked_again_and_its_word_replaces_the_old_
     assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER, "nobody has the keys of the old one any more");
 }
 
-// covers: D6k
 #[test]
 fn what_comes_for_an_app_that_was_started_without_a_ca_is_not_called_installed() {
     let guest = Guest::new("until [ -e $DIR/over ]; do sleep 0.01; done; ls $DIR/trust; exit 42", &[15001]);

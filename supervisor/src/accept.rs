@@ -305,7 +305,6 @@ async fn next(
 mod tests {
     use super::*;
 
-    // covers: F3o
     #[tokio::test(start_paused = true)]
     async fn one_thread_that_hangs_or_has_ended_is_enough_for_no_sign_of_life() {
         let ((first, mut running), (second, hanging)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));

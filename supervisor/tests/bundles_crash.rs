@@ -23,7 +23,6 @@ fn alone() -> MutexGuard<'static, ()> {
 }
 
 /// Killed at any moment of writing, the store holds whole bundles only, and the newest whole one decides.
-// covers: A5b
 #[test]
 fn a_kill_between_write_and_rename_leaves_a_good_store() {
     // This very test is also the child that it kills.
@@ -87,7 +86,6 @@ fn child_that_stores_for_ever() {
 
 /// An activation is stopped before and after each of its system calls, and killed there. Before the rename the old bundle
 /// decides after the restart, from then on the new one; both are whole, and nothing half-written is left.
-// covers: B7d
 #[test]
 fn a_kill_at_any_step_of_an_activation_leaves_a_good_bundle() {
     child_that_activates_once();

@@ -191,7 +191,6 @@ socket = \"syscalls.sock\"
         assert_eq!(config.profiles.dir, Path::new("/etc/nova/profiles"));
     }
 
-    // covers: G4d
     #[test]
     fn all_mistakes_are_told_at_once_with_what_to_do() {
         let text = GOOD

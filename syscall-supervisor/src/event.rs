@@ -231,7 +231,6 @@ mod tests {
         serde_json::from_str::<Event>(&line).expect("the same").call()
     }
 
-    // covers: G4d
     #[test]
     fn a_line_gives_back_the_call_that_it_was_written_for() {
         let file = |path: &[u8], sha256| File { path: path.to_vec(), sha256 };
@@ -245,7 +244,6 @@ mod tests {
         }
     }
 
-    // covers: G4c
     #[test]
     fn long_arguments_are_cut_and_say_so() {
         let arguments = vec![vec![b'x'; 1000], vec![b'y'; 100], vec![]];

@@ -300,7 +300,6 @@ mod tests {
         Subject { call: (1, number), ..Subject::new("syscall", refusal(reason::NO_PROFILE)) }
     }
 
-    // covers: G10a
     #[test]
     fn the_same_thing_is_written_once_and_then_with_a_count() {
         let (_, lines) = written(1 << 20, |journal| (0..1000).for_each(|_| journal.note(call(7), 1, |event| event)));
@@ -312,7 +311,6 @@ mod tests {
         Call { id: 1, thread: 1, arch: 1, number: 59, registers: [0; 6], start: Some(start) }
     }
 
-    // covers: G4m
     #[test]
     fn starts_that_differ_in_their_arguments_are_two_events_and_their_sum_stays_right() {
         let note = |journal: &Journal, argument: &str| {
@@ -327,7 +325,6 @@ mod tests {
         });
     }
 
-    // covers: G10a
     #[test]
     fn beyond_its_budget_a_guest_has_no_lines_but_every_event_counts() {
         let budget = 64 * 1024;

@@ -38,7 +38,6 @@ const CRATES: [(&str, &[&str]); 13] = [
     ("xtask", &[]),
 ];
 
-// covers: A1a
 #[test]
 fn no_arrow_between_the_supervisors_modules_points_up() {
     let mut wrong = Vec::new();
@@ -56,13 +55,11 @@ fn no_arrow_between_the_supervisors_modules_points_up() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-// covers: A1a
 #[test]
 fn no_cycle_exists_between_the_supervisors_modules() {
     assert_eq!(first_cycle(&arrows()), None, "a cycle of imports");
 }
 
-// covers: A1a
 #[test]
 fn no_cycle_exists_between_the_files_of_a_crate() {
     for (folder, _) in CRATES {
@@ -70,7 +67,6 @@ fn no_cycle_exists_between_the_files_of_a_crate() {
     }
 }
 
-// covers: A1a
 #[test]
 fn crates_depend_only_on_crates_below() {
     for (folder, allowed) in CRATES {
@@ -83,7 +79,6 @@ fn crates_depend_only_on_crates_below() {
     }
 }
 
-// covers: A1b
 #[test]
 fn unsafe_stands_in_sys_modules_only() {
     let all: Vec<Source> = CRATES.iter().flat_map(|(folder, _)| crate_sources(folder)).collect();
@@ -92,14 +87,12 @@ fn unsafe_stands_in_sys_modules_only() {
     });
 }
 
-// covers: A1b
 #[test]
 fn only_net_makes_sockets() {
     let made = ["TcpStream::connect", "TcpSocket::new", "UdpSocket::bind", "Socket::new(", "TcpListener::bind"];
     only_in(&crate_sources("supervisor"), &made, |source| source.module == "net");
 }
 
-// covers: A1b
 #[test]
 fn only_dial_connects_upstream() {
     only_in(&crate_sources("supervisor"), &["outbound::connect", "outbound::{", "ping::echo"], |source| {
@@ -107,13 +100,11 @@ fn only_dial_connects_upstream() {
     });
 }
 
-// covers: A1b
 #[test]
 fn only_decide_calls_the_engine() {
     only_in(&crate_sources("supervisor"), &["Evaluator", ".evaluate("], |source| source.module == "decide");
 }
 
-// covers: A1b
 #[test]
 fn only_the_control_service_and_the_spire_source_see_grpc_types() {
     let sources = crate_sources("supervisor");

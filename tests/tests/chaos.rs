@@ -16,7 +16,6 @@ const SECONDS: &str = "60";
 /// Problems of one sort that are printed.
 const SHOWN: usize = 10;
 
-// covers: F12a, F12b, F12c, F12d, F12e
 fn main() -> ExitCode {
     let mut suite = Suite::from_env();
     let names = [

@@ -60,7 +60,6 @@ fn main() -> ExitCode {
     suite.finish()
 }
 
-// covers: UDS-C37
 fn play_inside() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let mut inside = Command::new("unshare");

@@ -33,7 +33,6 @@ enum Identities {
     OfSpire,
 }
 
-// covers: A10, E2f
 fn rows(suite: &mut Suite, guest: GuestKind, tier: u8, identities: Identities) {
     let (who, needs): (_, &[&str]) = match identities {
         Identities::OfTheLab => (format!("{} guests", guest.name()), &[]),
@@ -74,7 +73,6 @@ fn demo(guest: GuestKind) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-// covers: A14
 fn leaves_nothing(suite: &mut Suite) {
     let ends = [
         (Signal::SIGINT, "interrupted"),

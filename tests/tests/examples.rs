@@ -60,7 +60,6 @@ const WITHOUT_RIGHTS: &str =
 /// What the examples call besides our programs.
 const CALLED: [&str; 6] = ["curl", "ip", "openssl", "setpriv", "timeout", "unshare"];
 
-// covers: A13
 #[test]
 fn the_standalone_example_runs_without_any_right_and_leaves_nothing_behind() {
     if cannot_run() {
@@ -84,7 +83,6 @@ fn the_standalone_example_runs_without_any_right_and_leaves_nothing_behind() {
     assert!(left.is_empty(), "left behind: {left:?}");
 }
 
-// covers: L18a
 #[test]
 fn the_example_of_a_node_and_the_readmes_commands_run_as_they_are_written() {
     if cannot_run() {
@@ -120,14 +118,12 @@ fn the_example_of_a_node_and_the_readmes_commands_run_as_they_are_written() {
     assert!(printed.contains("no mistakes\n"), "{printed}");
 }
 
-// covers: A13
 #[test]
 fn the_standalone_example_is_ten_lines_of_configuration() {
     let lines = read("examples/standalone/supervisor.toml").lines().filter(|line| !line.trim().is_empty()).count();
     assert!(lines <= 10, "{lines} lines");
 }
 
-// covers: A13
 #[test]
 fn every_command_of_the_examples_readme_is_one_that_its_script_runs() {
     let script = read("examples/standalone/try.sh");
@@ -158,7 +154,6 @@ fn every_command_of_the_documents_exists_with_its_options() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-// covers: L18a
 #[test]
 fn every_configuration_in_the_operators_reference_is_one_that_a_supervisor_takes() {
     let (reference, example) = (read("docs/operator.md"), read("examples/node/supervisor.toml"));
@@ -234,7 +229,6 @@ fn the_operators_reference_knows_every_reason_of_an_endpoint_and_of_a_bundle() {
     }
 }
 
-// covers: F10p
 #[test]
 fn the_page_for_node_agents_names_reasons_that_a_supervisor_gives() {
     let source = read("supervisor/src/control/why.rs");
@@ -286,7 +280,6 @@ fn the_readme_states_the_non_goals_and_names_files_that_exist() {
     }
 }
 
-// covers: A4g
 #[test]
 fn no_program_of_a_guest_is_built_to_load_libraries_of_its_image() {
     let manifest = read("relay-guest/Cargo.toml");

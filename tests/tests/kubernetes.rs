@@ -65,7 +65,6 @@ fn runs_with_address(node: &Node, name: &str) -> anyhow::Result<Value> {
     Ok(pod)
 }
 
-// covers: F8k
 fn has_address_and_no_interface(node: &mut Node) -> anyhow::Result<()> {
     node.create_pod("first", pod())?;
     runs_with_address(node, "first")?;
@@ -77,7 +76,6 @@ fn has_address_and_no_interface(node: &mut Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-// covers: F8l
 fn gives_address_again(node: &mut Node) -> anyhow::Result<()> {
     node.delete_pod("first")?;
     node.create_pod("second", pod())?;
@@ -88,7 +86,6 @@ fn container(pod: &Value) -> &Value {
     &pod["status"]["containerStatuses"][0]["containerID"]
 }
 
-// covers: F8m
 fn survives_kubelet(node: &mut Node) -> anyhow::Result<()> {
     let before = runs_with_address(node, "second")?;
     node.restart_kubelet()?;
@@ -103,7 +100,6 @@ fn survives_kubelet(node: &mut Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-// covers: F8m
 fn survives_reboot(node: &mut Node) -> anyhow::Result<()> {
     let before = runs_with_address(node, "second")?;
     node.reboot()?;
@@ -114,7 +110,6 @@ fn survives_reboot(node: &mut Node) -> anyhow::Result<()> {
     })
 }
 
-// covers: F8n
 fn names_missing_plugin(node: &mut Node) -> anyhow::Result<()> {
     node.delete_pod("second")?;
     let (plugin, away) = (node.path("/run/cni/bin/host-local"), node.path("/run/cni/host-local"));
@@ -133,7 +128,6 @@ fn settings() -> Vec<Option<String>> {
     ["kernel/panic", "kernel/panic_on_oops", "vm/overcommit_memory", "vm/panic_on_oom"].map(read).into()
 }
 
-// covers: F8o
 fn leaves_nothing(node: Node, settings_before: &[Option<String>]) -> anyhow::Result<()> {
     let folder = node.folder()?;
     let name = folder.file_name().context("a folder with a name")?;

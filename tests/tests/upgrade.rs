@@ -33,7 +33,6 @@ fn main() -> ExitCode {
     suite.finish()
 }
 
-// covers: F4c, F4d
 fn from_previous(report: &Report) -> anyhow::Result<()> {
     let lost = &report.from_previous;
     println!("from the previous build: {lost:?}");
@@ -41,7 +40,6 @@ fn from_previous(report: &Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-// covers: F4c, F4d, F5b
 fn from_current(report: &Report) -> anyhow::Result<()> {
     let lost = &report.from_current;
     println!("from this build: {lost:?}");

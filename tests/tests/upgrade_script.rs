@@ -123,7 +123,6 @@ fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy")
 }
 
-// covers: F4d
 #[test]
 fn a_program_that_does_not_take_the_configuration_changes_nothing() {
     let node = Node::new();
@@ -132,7 +131,6 @@ fn a_program_that_does_not_take_the_configuration_changes_nothing() {
     assert_eq!((node.programs(), node.orders()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
-// covers: F4d
 #[test]
 fn no_instance_is_touched_while_neither_could_take_over() {
     let node = Node::new();
@@ -144,7 +142,6 @@ fn no_instance_is_touched_while_neither_could_take_over() {
     assert_eq!((node.programs(), node.orders()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
-// covers: F4d
 #[test]
 fn an_app_that_is_sick_before_and_after_blocks_no_upgrade() {
     let node = Node::new();
@@ -155,7 +152,6 @@ fn an_app_that_is_sick_before_and_after_blocks_no_upgrade() {
     assert_eq!(node.programs(), ["new", "new"].map(str::to_owned));
 }
 
-// covers: F4d
 #[test]
 fn as_many_endpoints_are_not_enough_and_those_that_are_missing_are_named() {
     let node = Node::new();
@@ -165,7 +161,6 @@ fn as_many_endpoints_are_not_enough_and_those_that_are_missing_are_named() {
     assert_eq!((node.programs(), node.orders()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
-// covers: F4d
 #[test]
 fn the_only_instance_that_a_guest_calls_or_that_has_its_credentials_is_not_stopped() {
     for (at_a, more) in [(&[][..], "guest"), (&["credential:new"], "credential:db")] {
@@ -182,7 +177,6 @@ fn the_only_instance_that_a_guest_calls_or_that_has_its_credentials_is_not_stopp
     }
 }
 
-// covers: F4d
 #[test]
 fn no_instance_is_stopped_for_a_program_that_cannot_be_copied_to_its_place() {
     let node = Node::new();
@@ -193,7 +187,6 @@ fn no_instance_is_stopped_for_a_program_that_cannot_be_copied_to_its_place() {
     assert_eq!((node.programs(), node.orders()), (["old", "old"].map(str::to_owned), String::new()));
 }
 
-// covers: F4d
 #[test]
 fn a_new_program_that_does_not_serve_replaces_one_instance_only_and_the_way_back_is_the_same_script() {
     let node = Node::new();
@@ -210,7 +203,6 @@ fn a_new_program_that_does_not_serve_replaces_one_instance_only_and_the_way_back
     assert!(node.orders().ends_with("stop-a start-a stop-b start-b"), "{}", node.orders());
 }
 
-// covers: F4d
 #[test]
 fn an_upgrade_that_was_interrupted_goes_on_when_it_is_run_again() {
     for instance in ["a", "b"] {
@@ -226,7 +218,6 @@ fn an_upgrade_that_was_interrupted_goes_on_when_it_is_run_again() {
     }
 }
 
-// covers: F4d
 #[test]
 fn the_way_back_begins_with_the_instance_that_failed() {
     let node = Node::new();
@@ -239,7 +230,6 @@ fn the_way_back_begins_with_the_instance_that_failed() {
     assert_eq!(node.programs(), ["old", "old"].map(str::to_owned));
 }
 
-// covers: F4d
 #[test]
 fn neither_a_program_that_failed_nor_the_same_one_again_takes_the_place_of_the_way_back() {
     let node = Node::new();
@@ -255,7 +245,6 @@ fn neither_a_program_that_failed_nor_the_same_one_again_takes_the_place_of_the_w
     }
 }
 
-// covers: F4d
 #[test]
 fn the_script_and_the_unit_of_systemd_mean_the_same_files_and_user() {
     let script = fs::read_to_string(script()).expect("readable");
@@ -275,7 +264,6 @@ fn the_script_and_the_unit_of_systemd_mean_the_same_files_and_user() {
     assert_eq!(default("within"), within, "check looks at folders as who runs it");
 }
 
-// covers: F4f
 #[test]
 fn the_guide_installs_every_file_of_systemd_and_the_instances_start_after_their_network() {
     let guide = fs::read_to_string(deploy().with_file_name("docs").join("upgrade.md")).expect("readable");

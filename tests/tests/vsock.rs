@@ -20,49 +20,27 @@ use parts::Unavailable;
 /// Every check, by name.
 fn cases() -> Vec<&'static str> {
     vec![
-        // covers: A3b
         case("the supervisor's port can be taken only once"),
-        // covers: A3b, A4a
         case("the relay's presence arrives as the peer's CID"),
-        // covers: A3b, A4a
         case("a proxy connection arrives as the peer's CID and keeps half-close"),
-        // covers: A3b, A4a
         case("a dependency connection names what it wants, not who wants it"),
-        // covers: A3b, A3c
         case("a hello that names another workload is still the peer's"),
-        // covers: A3b, A3c
         case("another endpoint's boot token is refused as the peer's"),
-        // covers: A3b, A3c
         case("a hello that only the host may send is refused"),
-        // covers: A3b, A12b
         case("bytes that are no hello are refused"),
-        // covers: A3b, A12b
         case("a guest that says nothing is closed after two seconds"),
-        // covers: A3b, A3c
         case("dialling the host by its other CID changes nobody's identity"),
-        // covers: A3b, A3c
         case("a process cannot choose the CID that it dials from"),
-        // covers: A3b, A4a
         case("a port that the guest does not declare is absent"),
-        // covers: A3b, A4a
         case("a port on which the app does not listen is refused"),
-        // covers: A3b, A4a
         case("a wrong boot token is denied"),
-        // covers: A3b, A4a
         case("a relay closes a peer that is not its host"),
-        // covers: F8b
         case("a guest that waits for its configuration takes none that is not its host's"),
-        // covers: A3b
         case("a port on which no relay listens fails at once"),
-        // covers: A3b
         case("a CID that no guest has fails at once"),
-        // covers: A3b, A4a
         case("the server speaks first and 8 MiB go each way, then the end"),
-        // covers: A3b, A4a
         case("the app ends its side first and still gets everything"),
-        // covers: A3b, A4a
         case("200 connections at once are all served"),
-        // covers: A3b
         case("the whole supervisor closes a CID that no endpoint has"),
     ]
 }

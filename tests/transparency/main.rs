@@ -26,7 +26,6 @@ use std::process::ExitCode;
 
 use report::Choice;
 
-// covers: L6a
 fn main() -> ExitCode {
     // Hundreds of calls at once, and both ends of the relays, are in this process.
     nova_harness::many_descriptors();

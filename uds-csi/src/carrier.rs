@@ -173,7 +173,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-C10
     #[test]
     fn only_what_the_carrier_mounted_for_the_same_group_is_used_again() {
         let flags = "rw,nosuid,nodev,noexec,relatime,nosymfollow";
@@ -193,7 +192,6 @@ mod tests {
         assert!(!is_ours(&other, 65532));
     }
 
-    // covers: UDS-N6
     #[test]
     fn where_supervisors_ask_the_broker_no_other_user_enters_the_folders() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -206,7 +204,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-C15
     #[test]
     fn a_kernel_that_is_too_old_is_named() {
         assert!(CarrierError::Unknown("/a".into()).to_string().ends_with("needs Linux 5.10 or newer"));

@@ -125,7 +125,6 @@ fn size(text: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    // covers: UDS-C30
     #[test]
     fn a_folder_always_has_limits() {
         assert_eq!(

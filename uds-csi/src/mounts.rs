@@ -107,7 +107,6 @@ pub(crate) fn remove_folder(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    // covers: UDS-C10
     #[test]
     fn the_mount_that_is_seen_counts_and_paths_are_as_they_are() {
         let table = "\

@@ -29,7 +29,6 @@ impl Turns {
 mod tests {
     use super::*;
 
-    // covers: UDS-C38
     #[tokio::test]
     async fn a_pod_waits_for_itself_alone() {
         let turns = Turns::default();

@@ -169,7 +169,6 @@ mod tests {
         Volume::read(Path::new("/k"), &request)
     }
 
-    // covers: UDS-C6
     #[test]
     fn a_volume_is_known_by_the_uid_of_its_pod_alone() {
         let volume = read(|_| {}).expect("a volume");
@@ -181,7 +180,6 @@ mod tests {
         assert_eq!(root.expect("a volume").gid, 0, "root's group is one too");
     }
 
-    // covers: UDS-C3, UDS-C4, UDS-R5
     #[test]
     fn whatever_is_not_as_it_should_be_is_refused_with_what_to_do() {
         type Change = fn(&mut NodePublishVolumeRequest);
@@ -230,7 +228,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-C12
     #[test]
     fn places_of_a_pods_volumes_are_known_below_any_kubelet() {
         let pod = PodUid::new(UID).expect("a uid");

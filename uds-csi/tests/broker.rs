@@ -108,7 +108,6 @@ fn number(socket: &OwnedFd) -> u64 {
     rustix::fs::fstat(socket.as_fd()).expect("it is open").st_ino
 }
 
-// covers: UDS-N6
 #[test]
 fn a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else() {
     if !unshared::inside_with_mounts(&a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else) {
@@ -144,7 +143,6 @@ fn a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else() {
     assert_eq!(victim.accept().expect_err("nobody came").kind(), io::ErrorKind::WouldBlock);
 }
 
-// covers: UDS-N6
 #[test]
 fn nobody_else_is_answered_and_who_says_nothing_holds_up_nobody() {
     if !unshared::inside_with_mounts(&nobody_else_is_answered_and_who_says_nothing_holds_up_nobody) {
@@ -173,7 +171,6 @@ fn nobody_else_is_answered_and_who_says_nothing_holds_up_nobody() {
     node.ask(What::Dial, "pod-a", "app.sock").expect("still answered");
 }
 
-// covers: UDS-N6
 #[test]
 fn an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails() {
     if !unshared::inside_with_mounts(&an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails) {
@@ -190,7 +187,6 @@ fn an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails() {
     node.ask(What::Listen, "pod-a", CALL_SOCKET).expect("there is room");
 }
 
-// covers: UDS-N6
 #[test]
 fn each_of_a_crowd_that_asks_at_once_is_answered() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -229,7 +225,6 @@ fn each_of_a_crowd_that_asks_at_once_is_answered() {
     });
 }
 
-// covers: UDS-N3, UDS-U22
 #[test]
 fn all_that_ask_get_one_listener_which_only_the_pods_group_may_use() {
     if !unshared::inside_with_mounts(&all_that_ask_get_one_listener_which_only_the_pods_group_may_use) {
@@ -265,7 +260,6 @@ fn all_that_ask_get_one_listener_which_only_the_pods_group_may_use() {
     until("the folder can go", || umount2(&folder, MntFlags::empty()).is_ok());
 }
 
-// covers: UDS-U22, UDS-N6
 #[test]
 fn an_app_that_moves_its_way_out_to_where_it_is_called_is_not_called_there() {
     if !unshared::inside_with_mounts(&an_app_that_moves_its_way_out_to_where_it_is_called_is_not_called_there) {
@@ -345,7 +339,6 @@ async fn supervisor(broker: PathBuf, number: u8) {
     keep_listening(&broker, &question(What::Listen, "pod-a", CALL_SOCKET), accept).await;
 }
 
-// covers: UDS-N3, UDS-U22
 #[test]
 fn no_caller_is_refused_while_brokers_and_supervisors_come_and_go() {
     if !unshared::inside_with_mounts(&no_caller_is_refused_while_brokers_and_supervisors_come_and_go) {

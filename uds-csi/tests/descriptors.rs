@@ -31,7 +31,6 @@ fn can_refuse_descriptors() -> bool {
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(6), Some(16))
 }
 
-// covers: UDS-U23
 #[test]
 fn an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it() {
     if !unshared::inside_with_mounts(&an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it) {

@@ -149,7 +149,6 @@ mod tests {
 
     use super::*;
 
-    // covers: L20a
     #[test]
     fn a_package_that_cannot_be_had_keeps_no_other_away() {
         let installed = RefCell::new(Vec::new());

@@ -4,7 +4,6 @@ mod apt;
 mod bench;
 mod cargo_tool;
 mod conda_tool;
-mod coverage;
 mod demo;
 mod deny;
 mod envoy;
@@ -40,8 +39,6 @@ enum Command {
     Test(test::Args),
     /// Compare what real clients and servers see directly and through the supervisor, and print it as a table
     Transparency(transparency::Args),
-    /// Print which test covers which requirement
-    Coverage(coverage::Args),
     /// Measure against peers and write the section of docs/benchmarks.md about it
     Bench(bench::Args),
     /// Run the fuzz targets for a while each, on the stable compiler
@@ -61,7 +58,6 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
-        Command::Coverage(args) => coverage::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Setup(args) => setup::run(&args),

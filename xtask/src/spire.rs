@@ -104,7 +104,6 @@ fn folder() -> anyhow::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    // covers: L20a
     #[test]
     fn a_list_keeps_the_plugins_that_are_used_and_everything_else() {
         let list = r#"import (

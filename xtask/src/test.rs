@@ -143,7 +143,6 @@ mod tests {
     use super::*;
     use crate::tools::TOOLS;
 
-    // covers: L20a
     #[test]
     fn everything_that_a_test_may_look_for_is_installed_before() {
         assert!(needs(0, true).is_empty(), "what is there is used, and nothing installed");
@@ -154,7 +153,6 @@ mod tests {
         assert!(only_measured.clone().all(|(need, _)| *need == Need::Bench));
     }
 
-    // covers: A10
     #[test]
     fn results_of_all_suites_are_added_and_other_lines_are_not() {
         let mut count = Count::default();

@@ -22,7 +22,6 @@ fn object(file: &str, kind: &str) -> Value {
     objects(file).into_iter().find(|object| object["kind"] == kind).unwrap_or_else(|| panic!("{file} has no {kind}"))
 }
 
-// covers: UDS-U11
 #[test]
 fn the_definition_of_the_resource_has_the_programs_names_and_limits() {
     let definition = object("endpointpolicies.yaml", "CustomResourceDefinition");
@@ -39,7 +38,6 @@ fn the_definition_of_the_resource_has_the_programs_names_and_limits() {
     assert_eq!(socket["pattern"], "^[^/]+/[^/]+$");
 }
 
-// covers: UDS-C27, UDS-U10
 #[test]
 fn the_webhook_is_asked_about_what_it_judges_and_stops_nobody_when_it_is_down() {
     let configuration = object("webhook.yaml", "ValidatingWebhookConfiguration");
@@ -70,7 +68,6 @@ fn the_webhook_is_started_with_options_that_it_has() {
 }
 
 /// A webhook without an image never answers, and so looks like one that finds nothing wrong.
-// covers: UDS-C41
 #[test]
 fn the_documentation_says_how_each_image_is_made() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
@@ -87,7 +84,6 @@ fn the_documentation_says_how_each_image_is_made() {
     }
 }
 
-// covers: UDS-U17
 #[test]
 fn who_follows_policies_may_only_read_them() {
     let role = object("policies.yaml", "ClusterRole");
@@ -95,7 +91,6 @@ fn who_follows_policies_may_only_read_them() {
     assert_eq!(role["rules"], json!([rule]));
 }
 
-// covers: UDS-R6
 #[test]
 fn a_pod_with_a_socket_needs_no_right_that_the_restricted_profile_forbids() {
     let mut pod = object("example.yaml", "Pod");

@@ -47,7 +47,6 @@ fn refusal(webhook: &Webhook, pod: &Value) -> Option<String> {
     webhook.refusal("", "Pod", pod)
 }
 
-// covers: UDS-C26, UDS-C27, UDS-C28
 #[test]
 fn who_names_no_socket_in_the_volume_of_the_driver_reads_what_to_write() {
     let webhook = Webhook::start();
@@ -75,7 +74,6 @@ fn who_names_no_socket_in_the_volume_of_the_driver_reads_what_to_write() {
     }
 }
 
-// covers: UDS-C27, UDS-U21
 #[test]
 fn what_the_driver_would_refuse_later_is_refused_at_once() {
     let webhook = Webhook::start();
@@ -110,7 +108,6 @@ fn what_the_driver_would_refuse_later_is_refused_at_once() {
     }
 }
 
-// covers: UDS-N5
 #[test]
 fn a_machine_cannot_have_the_nodes_volume() {
     let webhook = Webhook::start();
@@ -129,7 +126,6 @@ fn a_machine_cannot_have_the_nodes_volume() {
     assert_eq!(refusal(&webhook, &with("/spec/runtimeClassName", json!("runc"))), None);
 }
 
-// covers: UDS-U10, UDS-C27
 #[test]
 fn pods_that_are_not_in_the_mesh_or_are_ending_are_left_alone() {
     let webhook = Webhook::start();

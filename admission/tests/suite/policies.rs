@@ -14,7 +14,6 @@ fn policy(target: &Value, socket: &str) -> Value {
     })
 }
 
-// covers: UDS-U11, UDS-C28
 #[test]
 fn a_policy_is_for_a_service_and_names_a_socket_that_a_pod_can_have() {
     let webhook = Webhook::start();

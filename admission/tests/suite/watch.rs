@@ -64,7 +64,6 @@ fn list(version: u32, items: &[Value]) -> Value {
     json!({"kind": "EndpointPolicyList", "metadata": {"resourceVersion": version.to_string()}, "items": items})
 }
 
-// covers: UDS-U16
 #[test]
 fn a_cluster_without_the_resource_has_no_policies_until_it_is_defined() {
     let follower = Follower::start(|_| {});
@@ -76,7 +75,6 @@ fn a_cluster_without_the_resource_has_no_policies_until_it_is_defined() {
     assert_eq!(follower.log().matches("does not know EndpointPolicy").count(), 1, "told once");
 }
 
-// covers: UDS-U16, UDS-U17
 #[test]
 fn changes_are_followed_and_nothing_but_policies_is_read() {
     let (a, b) = (policy("a", 5, "orders", "uds/a"), policy("b", 6, "orders", "uds/b"));
@@ -111,7 +109,6 @@ fn changes_are_followed_and_nothing_but_policies_is_read() {
     }
 }
 
-// covers: UDS-U11
 #[test]
 fn a_policy_that_cannot_be_read_hides_no_other() {
     let mut broken = policy("b", 6, "stock", "uds/b");

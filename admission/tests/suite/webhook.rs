@@ -7,7 +7,6 @@ use serde_json::json;
 
 use crate::support::{Webhook, certify, program, review, wait_for};
 
-// covers: UDS-C27
 #[test]
 fn what_cannot_be_judged_gets_no_verdict() {
     let webhook = Webhook::start();
@@ -26,7 +25,6 @@ fn what_cannot_be_judged_gets_no_verdict() {
     assert_eq!(webhook.refusal("", "Pod", &json!(null)), None, "a deleted pod");
 }
 
-// covers: UDS-C27
 #[test]
 fn who_sends_slowly_keeps_no_other_waiting() {
     let webhook = Webhook::start();
@@ -64,7 +62,6 @@ fn decisions_are_counted_from_zero() {
     assert_eq!(count("EndpointPolicy", "bad_target"), Some(1));
 }
 
-// covers: UDS-C27
 #[test]
 fn a_new_certificate_is_served_without_a_restart_and_a_bad_one_changes_nothing() {
     let webhook = Webhook::start();

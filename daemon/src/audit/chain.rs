@@ -213,7 +213,6 @@ mod tests {
         verify(&files, None).expect("readable")
     }
 
-    // covers: A9e
     #[test]
     fn a_chain_goes_on_over_restarts_and_renamed_files_and_stays_json() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -237,7 +236,6 @@ mod tests {
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
     }
 
-    // covers: A9e
     #[test]
     fn a_line_that_was_changed_removed_added_or_stripped_is_found() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -266,7 +264,6 @@ mod tests {
         assert_eq!(with(&[lines[0], "{\"a", lines[2]]), before(1), "it hides behind half a line");
     }
 
-    // covers: A9e
     #[test]
     fn half_lines_and_lines_of_earlier_releases_are_no_faults() {
         let folder = tempfile::tempdir().expect("a folder");

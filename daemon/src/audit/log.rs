@@ -221,7 +221,6 @@ mod tests {
         assert!(!log.is_writable() && log.lost() == 0);
     }
 
-    // covers: A9d
     #[test]
     fn a_thread_that_can_keep_no_more_loses_what_comes_and_nothing_that_it_has() {
         let (to_writer, _stands_still) = sync_channel(0);

@@ -160,7 +160,6 @@ mod tests {
         assert_eq!(failure.code, Code::NotFound);
     }
 
-    // covers: A9f
     #[test]
     fn the_newest_line_is_found_wherever_blocks_begin() {
         let lines =
@@ -176,7 +175,6 @@ mod tests {
         }
     }
 
-    // covers: A9f
     #[test]
     fn a_search_ends_when_its_time_is_over() {
         let file = log(&[r#"{"id":"1-1"}"#]);
@@ -194,7 +192,6 @@ mod tests {
         assert_eq!(lengths, [0, 13]);
     }
 
-    // covers: F5a
     #[test]
     fn the_tail_of_a_log_has_whole_lines_and_none_that_come_later() {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");

@@ -61,7 +61,6 @@ impl Part for Strangers {
 mod tests {
     use super::*;
 
-    // covers: G4p
     #[test]
     fn each_unknown_guest_is_told_of_once_a_minute_and_every_connection_counts() {
         let (strangers, now) = (Strangers::default(), Instant::now());

@@ -43,7 +43,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F3d
     #[test]
     fn one_path_leads_to_the_sockets_of_all_instances_and_not_to_those_of_guests() {
         let dir = tempfile::tempdir().expect("a folder");

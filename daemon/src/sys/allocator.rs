@@ -302,7 +302,6 @@ mod tests {
         (bytes..bytes + 200).contains(&owner.bytes())
     }
 
-    // covers: L9b
     #[test]
     fn a_block_counts_for_whom_it_was_allocated_until_it_is_freed_wherever_that_is() {
         let (one, other) = (Owner::new(), Owner::new());
@@ -319,7 +318,6 @@ mod tests {
         assert_eq!((one.bytes(), other.bytes()), (0, 0));
     }
 
-    // covers: L9b
     #[test]
     fn who_runs_within_another_has_its_own_and_a_panic_ends_its_turn() {
         let (outer, inner) = (Owner::new(), Owner::new());
@@ -337,7 +335,6 @@ mod tests {
         assert_eq!((outer.bytes(), inner.bytes()), (0, 0));
     }
 
-    // covers: E5c
     #[test]
     fn what_a_thread_with_secrets_frees_is_wiped_and_what_it_moves_too() {
         /// A block that was freed may be looked at through the system's allocator alone, so this looks at what `realloc` and
@@ -375,7 +372,6 @@ mod tests {
         assert!(within == 0 && after > 100_000, "{within} and {after}");
     }
 
-    // covers: L9b
     #[test]
     fn blocks_may_outlive_their_owner() {
         let owner = Owner::new();

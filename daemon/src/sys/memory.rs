@@ -86,7 +86,6 @@ impl Drop for SecretBytes {
 mod tests {
     use super::*;
 
-    // covers: D9j
     #[test]
     fn secrets_are_in_pages_that_no_core_file_has() {
         let secret = SecretBytes::new(b"hunter2").expect("memory");

@@ -176,7 +176,6 @@ fn describe(ip: IpAddr, version: &str) -> Value {
 mod tests {
     use super::*;
 
-    // covers: F8e
     #[test]
     fn the_answer_has_the_address_and_no_interface() {
         let given = br#"{"cniVersion":"x","ips":[{"version":"4","address":"10.64.3.11/26","gateway":"10.64.3.1","interface":0}],
@@ -187,7 +186,6 @@ mod tests {
         assert_eq!(read(given, "0.4.0"), Ok(older));
     }
 
-    // covers: F8e
     #[test]
     fn without_an_ipv4_address_there_is_no_answer() {
         for bad in

@@ -241,7 +241,6 @@ mod tests {
 
     use super::*;
 
-    // covers: A5a
     #[test]
     fn a_key_file_that_others_can_read_is_refused() {
         let dir = tempfile::tempdir().expect("temp dir");

@@ -181,7 +181,6 @@ mod tests {
         text.repeat(count)
     }
 
-    // covers: B4d
     #[test]
     fn brackets_chains_signs_and_sizes_are_bounded() {
         for bad in [
@@ -206,7 +205,6 @@ mod tests {
         }
     }
 
-    // covers: B4d
     #[test]
     fn ordinary_rego_passes_and_texts_are_not_looked_into() {
         let rule = "x if {\n\tsome y in input.z[_].a\n\ty == {\"a\": [1, 2, {\"b\": f(y)}]}\n}\n\n";

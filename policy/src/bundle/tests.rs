@@ -56,7 +56,6 @@ fn rs256() -> KeyPair {
     }
 }
 
-// covers: A5a, B4d
 #[test]
 fn what_we_sign_verifies_with_every_algorithm_and_with_no_other_key() {
     let pairs = [KeyPair::es256().expect("key"), KeyPair::eddsa().expect("key"), rs256()];
@@ -80,7 +79,6 @@ fn what_we_sign_verifies_with_every_algorithm_and_with_no_other_key() {
     }
 }
 
-// covers: A5a, B4d
 #[test]
 fn expired_older_and_foreign_bundles_are_refused() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
@@ -109,7 +107,6 @@ fn expired_older_and_foreign_bundles_are_refused() {
     assert_eq!(reason(&no_serial, &VerifyOptions { newer_than: Some(0), ..base }), "older_serial");
 }
 
-// covers: A5a, B4d
 #[test]
 fn signed_files_that_another_reader_would_read_differently_are_refused() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
@@ -141,7 +138,6 @@ fn signed_files_that_another_reader_would_read_differently_are_refused() {
     }
 }
 
-// covers: A5a, B4d
 #[test]
 fn no_single_changed_byte_gets_through() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
@@ -160,7 +156,6 @@ fn no_single_changed_byte_gets_through() {
     }
 }
 
-// covers: B4d
 #[test]
 fn a_bundle_that_no_node_would_accept_is_not_written() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
@@ -188,7 +183,6 @@ fn hostile(name: &str, content: &str) -> Result<crate::Policy, &'static str> {
     crate::Policy::load(verified).map_err(|error| error.reason())
 }
 
-// covers: B4d, B13a
 #[test]
 fn a_signed_bundle_takes_neither_the_stack_nor_the_time_of_a_node() {
     let many = |text: &str, count: usize| text.repeat(count);

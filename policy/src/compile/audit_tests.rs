@@ -26,7 +26,6 @@ fn rules(mix: usize) -> String {
     text
 }
 
-// covers: B10
 #[test]
 fn a_miss_passes_only_when_every_rule_of_the_pair_is_audit_and_has_no_credential() {
     let host = Host::parse("api.example.com").expect("a name");
@@ -49,7 +48,6 @@ fn a_miss_passes_only_when_every_rule_of_the_pair_is_audit_and_has_no_credential
     }
 }
 
-// covers: B10
 #[test]
 fn a_rule_in_audit_mode_that_matches_grants_like_any_other() {
     let rules = "- {id: a, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, audit: true}\n";
@@ -59,7 +57,6 @@ fn a_rule_in_audit_mode_that_matches_grants_like_any_other() {
     assert_eq!((got.allow, got.would_deny, got.reason), (true, false, DecisionReason::Rule));
 }
 
-// covers: B10, B1i
 #[test]
 fn audit_mode_lets_no_escaped_slash_through_unless_a_rule_of_the_pair_accepts_it() {
     let rule = |id: &str, more: &str| {

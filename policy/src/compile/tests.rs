@@ -22,7 +22,6 @@ fn refused(rule: &str, want: &str) {
     assert!(got.starts_with("rules.yaml:2:") && got.contains("remedy: "), "{got}");
 }
 
-// covers: B1a
 #[test]
 fn metadata_services_of_every_cloud_are_refused_as_destinations() {
     for range in [
@@ -45,7 +44,6 @@ fn metadata_services_of_every_cloud_are_refused_as_destinations() {
     }
 }
 
-// covers: B1a, B2a
 #[test]
 fn workloads_that_share_an_identity_or_have_the_name_of_something_else_are_refused() {
     let table = |id: &str, more: &str| {
@@ -73,7 +71,6 @@ fn workloads_that_share_an_identity_or_have_the_name_of_something_else_are_refus
     }
 }
 
-// covers: B1b
 #[test]
 fn a_selector_with_a_bad_label_is_one_mistake_and_never_a_wider_selector() {
     for labels in ["{app: '*'}", "{app: [x]}", "{app: x, 'a b': c}", "[app]", "{'': x}"] {
@@ -85,7 +82,6 @@ fn a_selector_with_a_bad_label_is_one_mistake_and_never_a_wider_selector() {
     }
 }
 
-// covers: A5c, B1a
 #[test]
 fn rules_that_open_too_much_or_can_never_match_are_refused() {
     let a = "to: {workload: service-a, port: https}";
@@ -204,7 +200,6 @@ fn rules_that_open_too_much_or_can_never_match_are_refused() {
     }
 }
 
-// covers: A5c
 #[test]
 fn an_external_ca_may_not_be_given_our_trust_domain() {
     let text = "external_cas: [{name: p, pem_file: p}]\nrules:\n- {id: r, tenant: t, from: {external_ca: p, uri: 'spiffe://n/*'}, to: {workload: service-a, port: https}}\n";
@@ -216,7 +211,6 @@ fn an_external_ca_may_not_be_given_our_trust_domain() {
     assert!(mistakes(text, CASE_WORKLOADS).contains("no certificate in it"));
 }
 
-// covers: A5c, A12
 #[test]
 fn all_mistakes_of_both_files_come_at_once_in_order() {
     let rules = "
@@ -263,7 +257,6 @@ endpoints:
     }
 }
 
-// covers: B1a
 #[test]
 fn two_rules_of_one_pair_may_not_differ_in_credential_tls_or_ca() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
@@ -283,7 +276,6 @@ fn two_rules_of_one_pair_may_not_differ_in_credential_tls_or_ca() {
     assert!(data(&good, CASE_WORKLOADS, "node-1").is_ok());
 }
 
-// covers: L7c
 #[test]
 fn rules_whose_hosts_overlap_intercept_all_or_none() {
     let rule = |id: &str, from: &str, host: &str, port: u16, tls: &str| {
@@ -321,7 +313,6 @@ fn rules_whose_hosts_overlap_intercept_all_or_none() {
     }
 }
 
-// covers: A12, B1e
 #[test]
 fn hostile_files_cost_no_more_than_their_length() {
     let long = "a".repeat(10_000_000);
@@ -342,7 +333,6 @@ fn hostile_files_cost_no_more_than_their_length() {
     }
 }
 
-// covers: A5c, B2b
 #[test]
 fn the_same_input_gives_the_same_bytes_and_only_this_nodes_workloads() {
     let json = |node| serde_json::to_string(&data(CASE_RULES, CASE_WORKLOADS, node).expect("compiles")).expect("json");
@@ -358,7 +348,6 @@ fn the_same_input_gives_the_same_bytes_and_only_this_nodes_workloads() {
     assert_eq!(egress, ingress, "one row, the same rule on both sides");
 }
 
-// covers: A12, B1e
 #[test]
 fn selectors_cannot_multiply_without_bound() {
     use std::fmt::Write;
@@ -383,7 +372,6 @@ fn selectors_cannot_multiply_without_bound() {
     assert!(got.starts_with("rules.yaml:1:3: rule a: with this rule the file compiles to more than 2 GiB"), "{got}");
 }
 
-// covers: B1e
 #[test]
 fn too_many_of_anything_is_refused_with_a_reason() {
     let rule = "- {id: r, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}\n";
@@ -405,7 +393,6 @@ fn too_many_of_anything_is_refused_with_a_reason() {
     }
 }
 
-// covers: B5g
 #[test]
 fn the_vectors_start_with_the_request_that_takes_an_engine_longest() {
     let rule = |id: &str, host: &str, http: &str| {
@@ -427,7 +414,6 @@ fn the_vectors_start_with_the_request_that_takes_an_engine_longest() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    // covers: A12
     #[test]
     fn no_text_makes_the_parsers_panic(
         noise in "[-a-z:{}\\[\\]\"'|>&*!#%@`,?~ \n\t0-9\u{85}\u{2028}]{0,80}", at in any::<prop::sample::Index>(),
@@ -444,7 +430,6 @@ proptest! {
         }
     }
 
-    // covers: B2b
     #[test]
     fn the_order_of_maps_and_endpoints_changes_no_byte(seed in any::<u64>()) {
         let text = |rules: &str, workloads: &str, node: &str| {

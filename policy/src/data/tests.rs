@@ -11,7 +11,6 @@ rules:
 - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/**']}}
 ";
 
-// covers: F9c
 #[test]
 fn the_part_of_a_workload_has_its_own_rules_and_credentials_and_nobody_elses() {
     let whole = data(RULES, CASE_WORKLOADS, "node-1").expect("good rules");

@@ -43,7 +43,6 @@ fn ask(policy: &Policy, input: &str) -> Decision {
     decide(policy, &serde_json::from_str(input).expect(input))
 }
 
-// covers: A5b
 #[test]
 fn the_published_cases_get_their_verdicts() {
     let policy = case_policy();
@@ -66,7 +65,6 @@ fn policies_are_shared_between_threads() {
     movable(&Evaluator::new());
 }
 
-// covers: A5b
 #[test]
 fn the_three_phases_ask_three_questions() {
     let policy = case_policy();
@@ -91,7 +89,6 @@ fn the_three_phases_ask_three_questions() {
     }
 }
 
-// covers: A5b
 #[test]
 fn an_external_ca_cannot_speak_for_our_workloads_nor_for_another_ca() {
     let policy = case_policy();
@@ -111,7 +108,6 @@ fn an_external_ca_cannot_speak_for_our_workloads_nor_for_another_ca() {
     assert!(!ask(&Peer::Own(id("spiffe://partnerx/foo"))));
 }
 
-// covers: A5b
 #[test]
 fn audit_mode_never_opens_more_than_a_pair_that_is_all_audit() {
     let rules = "
@@ -134,7 +130,6 @@ rules:
     assert_eq!((credentialed.allow, credentialed.reason), (false, DecisionReason::L7Mismatch));
 }
 
-// covers: A5b
 #[test]
 fn overlapping_lists_decide_instead_of_failing() {
     let rules = "
@@ -165,7 +160,6 @@ rules:
     }
 }
 
-// covers: A5b
 #[test]
 fn a_cidr_matches_address_literals_only() {
     let policy = case_policy();
@@ -179,7 +173,6 @@ fn a_cidr_matches_address_literals_only() {
     }
 }
 
-// covers: A5b
 #[test]
 fn a_grant_names_the_credential_that_its_rule_injects() {
     let policy = case_policy();
@@ -218,7 +211,6 @@ fn a_granted_egress_rule_says_where_it_leads() {
     assert_eq!(policy.external_cas()["partner-ca"].len(), 1);
 }
 
-// covers: A5b
 #[test]
 fn the_self_test_passes_on_what_the_compiler_wrote_and_fails_on_other_rego() {
     let policy = case_policy();
@@ -228,7 +220,6 @@ fn the_self_test_passes_on_what_the_compiler_wrote_and_fails_on_other_rego() {
     assert_eq!(policy.self_test().map_err(|error| error.reason()), Err("self_test_failed"));
 }
 
-// covers: B5g
 #[test]
 fn the_largest_rule_that_may_be_written_is_decided() {
     let policy = policy(&largest_rule(), CASE_WORKLOADS, "node-1");
@@ -239,7 +230,6 @@ fn the_largest_rule_that_may_be_written_is_decided() {
     assert!(policy.self_test().is_ok());
 }
 
-// covers: B1i
 #[test]
 fn rego_that_knows_no_escaped_slash_lets_none_through_that_no_rule_accepts() {
     let rules = "
@@ -275,7 +265,6 @@ fn rego_that_knows_no_escaped_slash_lets_none_through_that_no_rule_accepts() {
     assert_eq!(answered(&answer("rule", "closed"), "closed.test", "/a/b"), DecisionReason::Rule);
 }
 
-// covers: A5b
 #[test]
 fn an_engine_that_fails_or_answers_nonsense_denies() {
     let policy = case_policy();

@@ -89,7 +89,6 @@ pub fn parse_port(text: &str) -> Result<u16, HostError> {
 mod tests {
     use super::*;
 
-    // covers: A7a
     #[test]
     fn authorities_have_strict_ports_and_brackets() {
         for bad in [

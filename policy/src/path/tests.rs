@@ -8,7 +8,6 @@ fn parse(target: &str) -> Result<CanonicalPath, PathError> {
     CanonicalPath::parse(target.as_bytes())
 }
 
-// covers: A7a
 #[test]
 fn every_ambiguous_target_is_refused_with_its_own_code() {
     for (target, code) in [
@@ -103,7 +102,6 @@ fn every_ambiguous_target_is_refused_with_its_own_code() {
     assert_eq!(parse(&long), Err(PathError::QueryTooLong));
 }
 
-// covers: A7a
 #[test]
 fn only_the_spelling_of_escapes_is_normalised() {
     for (target, path, forwarded) in [
@@ -136,7 +134,6 @@ fn only_the_spelling_of_escapes_is_normalised() {
     assert_eq!(CanonicalPath::asterisk().path_and_query(), "*");
 }
 
-// covers: L4a
 #[test]
 fn a_refusal_says_where_in_the_target_it_found_what() {
     for (target, want) in [
@@ -156,7 +153,6 @@ fn a_refusal_says_where_in_the_target_it_found_what() {
     }
 }
 
-// covers: L3e
 #[test]
 fn what_servers_read_in_more_than_one_way_stays_and_every_reading_is_known() {
     for (target, path, readings) in [
@@ -223,7 +219,6 @@ fn hostile_piece() -> impl Strategy<Value = &'static str> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
-    // covers: A7a
     #[test]
     fn an_accepted_path_is_stable_and_no_backend_leaves_its_prefix(
         pieces in proptest::collection::vec(hostile_piece(), 1..8), under_orders: bool,

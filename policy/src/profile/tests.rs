@@ -60,7 +60,6 @@ fn start(files: &[(&str, Option<u8>)]) -> Option<Start> {
     Some(Start { files: files.iter().map(file).collect(), ..Start::default() })
 }
 
-// covers: G1a
 #[test]
 fn a_profile_is_read_strictly_and_every_mistake_says_what_to_do() {
     /// What is told of a change.
@@ -97,7 +96,6 @@ fn a_profile_is_read_strictly_and_every_mistake_says_what_to_do() {
     assert_eq!(Profile::parse(written.to_json().as_bytes()).expect("its own text"), written);
 }
 
-// covers: G4o
 #[test]
 fn what_could_stand_in_a_profile_has_a_name_and_files_that_were_read() {
     let start_of = |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; REGISTERS], start(files)));
@@ -112,7 +110,6 @@ fn what_could_stand_in_a_profile_has_a_name_and_files_that_were_read() {
     assert!(!could_allow(&Call { number: 9999, ..call("read", [0; REGISTERS], None) }), "a call without a name");
 }
 
-// covers: G1a
 #[test]
 fn the_hash_is_of_what_a_profile_says_and_not_of_how_it_is_written() {
     let hash = profile(|_| {}).sha256();
@@ -121,7 +118,6 @@ fn the_hash_is_of_what_a_profile_says_and_not_of_how_it_is_written() {
     assert_ne!(hash, profile(|p| p["image"] = json!(format!("sha256:{}", "ac".repeat(32)))).sha256());
 }
 
-// covers: G1a
 #[test]
 fn the_schema_has_every_member_of_a_profile_and_no_other_and_stands_in_the_documentation() {
     let schema = schema().expect("JSON");
@@ -142,7 +138,6 @@ fn the_schema_has_every_member_of_a_profile_and_no_other_and_stands_in_the_docum
     assert!(document == schema, "renew it: cargo run -p nova-policy -- profile schema > docs/profiles.schema.json");
 }
 
-// covers: G1c
 #[test]
 fn what_is_never_allowed_is_refused_whatever_a_profile_says() {
     let greedy = profile(|p| {
@@ -173,7 +168,6 @@ fn what_is_never_allowed_is_refused_whatever_a_profile_says() {
     assert!(tables::RISKS.iter().all(|(name, _)| numbers(name) > 0 && !is_never(name)));
 }
 
-// covers: G1c
 #[test]
 fn the_table_of_calls_that_guests_and_nodes_refuse_has_the_kernels_numbers() {
     for call in NEVER.into_iter().chain(GUARDS.map(|guard| guard.call)) {
@@ -184,7 +178,6 @@ fn the_table_of_calls_that_guests_and_nodes_refuse_has_the_kernels_numbers() {
     }
 }
 
-// covers: G1c
 #[test]
 fn programs_are_judged_by_path_and_content_and_so_is_every_interpreter() {
     let profile = profile(|p| {

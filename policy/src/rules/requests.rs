@@ -111,7 +111,6 @@ fn is_identifier(text: &str) -> bool {
 mod tests {
     use crate::rules::parse_all;
 
-    // covers: A12
     #[test]
     fn a_list_that_cannot_be_read_is_one_mistake() {
         let methods = format!("[{}]", vec!["GET"; 100].join(", "));

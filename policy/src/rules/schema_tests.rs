@@ -75,7 +75,6 @@ fn schema() -> Json {
     written().expect("JSON")
 }
 
-// covers: B1g
 #[test]
 fn the_document_is_what_the_program_prints() {
     let document: Json = serde_json::from_str(include_str!("../../../docs/rules.schema.json")).expect("JSON");
@@ -87,7 +86,6 @@ fn fits(schema: &Json, text: &str) -> bool {
     valid(schema, schema, &root)
 }
 
-// covers: B1g
 #[test]
 fn the_schema_and_the_parser_agree_on_good_and_bad_files() {
     let schema = schema();
@@ -103,7 +101,6 @@ fn the_schema_and_the_parser_agree_on_good_and_bad_files() {
     assert!(fits(&schema, CASE_RULES) && fits(&schema, "[]") && !fits(&schema, "rules: 1"));
 }
 
-// covers: B1g
 #[test]
 fn the_schema_lists_every_key_the_parser_reads() {
     let schema = schema();
@@ -136,7 +133,6 @@ fn the_schema_lists_every_key_the_parser_reads() {
     assert_eq!(*forms, serde_json::json!(credentials::FORMS));
 }
 
-// covers: B1g
 #[test]
 fn the_documents_print_the_table_of_legal_combinations() {
     let page = include_str!("../../../docs/rules.md");

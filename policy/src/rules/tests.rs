@@ -60,7 +60,6 @@ fn from(peer: &Peer, address: [u8; 4]) -> Input {
     Input::ingress_connect("a", "web", peer, address.into())
 }
 
-// covers: B1b
 #[test]
 fn a_certificate_is_known_by_dns_or_common_name_only_under_its_own_ca() {
     let policy = load(&[
@@ -89,7 +88,6 @@ fn a_certificate_is_known_by_dns_or_common_name_only_under_its_own_ca() {
     assert_eq!(failed(&policy, &from(&named("p", &["two.example"], None), [10, 0, 0, 9])), ["peer_dns"]);
 }
 
-// covers: B1b
 #[test]
 fn a_cidr_on_an_mtls_port_only_narrows_a_peer() {
     let policy = load(&[
@@ -120,7 +118,6 @@ fn token(issuer: &str, subject: Option<&str>, roles: &[&str]) -> Arc<Token> {
     })
 }
 
-// covers: B1b
 #[test]
 fn a_token_and_a_cidr_in_one_rule_are_both_asked_for() {
     let policy = load(&[
@@ -152,7 +149,6 @@ fn a_token_and_a_cidr_in_one_rule_are_both_asked_for() {
     assert_eq!(failed(&policy, &at(inside).request("GET", &path("/"))), ["issuer", "subject", "claims"]);
 }
 
-// covers: B1c
 #[test]
 fn leave_to_ping_is_no_leave_to_connect() {
     let policy = load(&[
@@ -176,7 +172,6 @@ fn leave_to_ping_is_no_leave_to_connect() {
     assert_eq!(policy.data().egress["x"].icmp[0].rules[0].icmp.as_ref().map(|icmp| icmp.rate_per_s), Some(5));
 }
 
-// covers: B1c
 #[test]
 fn grpc_is_post_to_the_paths_of_its_methods() {
     let policy = load(&[
@@ -195,7 +190,6 @@ fn grpc_is_post_to_the_paths_of_its_methods() {
     }
 }
 
-// covers: B1i
 #[test]
 fn a_path_with_an_escaped_slash_is_for_rules_that_say_so() {
     let policy = load(&[
@@ -224,7 +218,6 @@ fn a_path_with_an_escaped_slash_is_for_rules_that_say_so() {
     assert!(hint.contains("`encoded_slash: true`"), "{hint}");
 }
 
-// covers: L3e
 #[test]
 fn a_path_with_two_readings_is_for_rules_that_say_so_and_match_both() {
     let policy = load(&[
@@ -266,7 +259,6 @@ fn a_path_with_two_readings_is_for_rules_that_say_so_and_match_both() {
     assert_eq!(failed(&policy, &get("percent.test", "/%2561/b")), ["path"]);
 }
 
-// covers: B1i
 #[test]
 fn a_path_that_can_never_match_for_its_slash_is_refused_with_the_remedy() {
     let rule = |http: &str| {
@@ -293,7 +285,6 @@ fn a_path_that_can_never_match_for_its_slash_is_refused_with_the_remedy() {
     );
 }
 
-// covers: B1c
 #[test]
 fn what_this_supervisor_cannot_do_grants_nothing() {
     let policy = load(&[
@@ -331,7 +322,6 @@ fn what_this_supervisor_cannot_do_grants_nothing() {
     assert_eq!((tls, intercept), (&crate::UpstreamTls::Originate, &true), "the host gets TLS in any case");
 }
 
-// covers: B1d
 #[test]
 fn a_credential_goes_only_where_its_owner_says() {
     let rule = |host: &str| {
@@ -350,7 +340,6 @@ fn a_credential_goes_only_where_its_owner_says() {
     assert_eq!((entry.hosts.as_slice(), entry.owner.as_str()), (&["api.example.com".to_owned()][..], "security"));
 }
 
-// covers: B1d
 #[test]
 fn a_placeholder_stands_in_the_places_that_its_credential_names() {
     let text = "credentials:\n- {name: k, form: placeholder, header: x-key, parameter: key, body: [text, json], hosts: [api.example.com], owner: o}\n\
@@ -364,7 +353,6 @@ fn a_placeholder_stands_in_the_places_that_its_credential_names() {
     assert_eq!(serde_json::from_value::<CredentialForm>(json).expect("reads back"), entry.form);
 }
 
-// covers: B1d
 #[test]
 fn credentials_that_say_too_little_or_too_much_are_refused() {
     for (credential, want) in [

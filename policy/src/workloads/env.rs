@@ -106,7 +106,6 @@ mod tests {
         secret_in_variable(name, value, Some(&BTreeSet::from(["stripe-live".to_owned()])))
     }
 
-    // covers: F10m
     #[test]
     fn a_secret_in_a_variable_is_refused_and_never_repeated() {
         let key = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEE\n-----END EC PRIVATE KEY-----";
@@ -127,7 +126,6 @@ mod tests {
         }
     }
 
-    // covers: F10m
     #[test]
     fn what_is_no_secret_passes_whatever_it_is_called() {
         for (name, value) in [
@@ -151,7 +149,6 @@ mod tests {
         }
     }
 
-    // covers: F10m
     #[test]
     fn a_placeholder_of_a_credential_that_the_pod_may_not_use_is_a_mistake() {
         let text = mistake("KEY", "nova_credential_other").expect("not listed").to_string();

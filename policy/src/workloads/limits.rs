@@ -69,7 +69,6 @@ impl Limits {
 mod tests {
     use super::*;
 
-    // covers: C9c
     #[test]
     fn a_limit_out_of_its_range_is_refused_with_the_range() {
         let mut limits = Limits::default();

@@ -86,7 +86,6 @@ fn header(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    // covers: L14b
     #[test]
     fn a_trusted_proxy_is_somebody_and_may_say_nothing_in_our_name() {
         for (from, headers, wanted) in [

@@ -82,7 +82,6 @@ fn denies(policy: &Policy, good: &Policy) {
     }
 }
 
-// covers: B5e
 #[test]
 fn policies_that_loop_fill_memory_abort_or_answer_nonsense_deny() {
     let good = Signer::new().policy(&node_data(), Evaluation::Rego);

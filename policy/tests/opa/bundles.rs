@@ -57,7 +57,6 @@ fn verifying<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
     ]
 }
 
-// covers: B4a
 #[test]
 fn real_opa_verifies_and_runs_our_bundles_and_refuses_changed_ones() {
     let Some(program) = opa::program() else { return };
@@ -124,7 +123,6 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
     builder.into_inner().expect("memory").finish().expect("memory")
 }
 
-// covers: B4a
 #[test]
 fn real_opa_inspects_our_bundles() {
     let Some(program) = opa::program() else { return };
@@ -165,7 +163,6 @@ fn decides(policy: &Policy) {
     assert!(ask("service-a.t.nova") && !ask("service-b.t.nova"));
 }
 
-// covers: B4b
 #[test]
 fn we_verify_and_run_what_real_opa_built_and_signed() {
     let Some(program) = opa::program() else { return };
@@ -215,7 +212,6 @@ fn pairs_like(pair: &KeyPair) -> KeyPair {
     }
 }
 
-// covers: B4c
 #[test]
 fn two_keys_are_valid_at_once_and_a_retired_one_is_not() {
     let data = node_data();

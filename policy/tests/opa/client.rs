@@ -187,7 +187,6 @@ mod tests {
         client.ask(&serde_json::json!({}))
     }
 
-    // covers: B5c
     #[test]
     fn only_a_whole_answer_with_a_result_is_an_answer() {
         let ok = |body: &str| format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());

@@ -79,7 +79,6 @@ fn ask(policy: &Policy) -> impl FnMut(&Value) -> Option<Value> {
     move |input| evaluator.answer(policy, input)
 }
 
-// covers: B5d
 #[test]
 fn every_engine_gives_the_answer_of_the_vectors() {
     for world in worlds() {
@@ -93,7 +92,6 @@ fn every_engine_gives_the_answer_of_the_vectors() {
     }
 }
 
-// covers: B5d, B5c
 #[test]
 fn real_opa_gives_the_answer_of_the_vectors() {
     let Some(program) = opa::program() else { return };
@@ -125,7 +123,6 @@ fn explained(explanation: &Explanation, which: fn(&nova_policy::explain::Conside
     explanation.rules.iter().filter(|rule| which(rule)).map(|rule| rule.rule.clone()).collect()
 }
 
-// covers: B11d
 #[test]
 fn real_opa_agrees_with_every_explanation_in_the_vectors() {
     let Some(program) = opa::program() else { return };

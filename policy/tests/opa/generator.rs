@@ -67,7 +67,6 @@ fn compare(mut other: impl FnMut(&World, &[Input]) -> Vec<Decision>, inputs: usi
     );
 }
 
-// covers: B5d
 #[test]
 fn the_engines_agree_on_random_rules_and_hostile_peers() {
     let judge = |world: &World, batch: &[Input]| {
@@ -76,7 +75,6 @@ fn the_engines_agree_on_random_rules_and_hostile_peers() {
     compare(judge, INPUTS, 0x6e6f_7661);
 }
 
-// covers: B5d
 #[test]
 fn real_opa_agrees_on_ten_thousand_random_inputs() {
     let Some(program) = opa::program() else { return };

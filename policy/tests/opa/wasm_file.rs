@@ -6,7 +6,6 @@ use nova_policy::publish::{Evaluation, REGO, WASM};
 use crate::worlds::{Signer, data};
 use crate::{budget, opa};
 
-// covers: B5b
 #[test]
 fn the_wasm_was_made_of_this_rego() {
     let sum = |content: &[u8]| hex::encode(digest::digest(&digest::SHA256, content));
@@ -15,7 +14,6 @@ fn the_wasm_was_made_of_this_rego() {
     assert_eq!(recorded, wanted, "authz.rego has changed; run: cargo xtask policy-wasm");
 }
 
-// covers: B5b
 #[test]
 fn real_opa_makes_the_same_wasm_again() {
     let Some(program) = opa::program() else { return };
@@ -23,7 +21,6 @@ fn real_opa_makes_the_same_wasm_again() {
     assert!(made == WASM, "policy.wasm is not what OPA makes of authz.rego; run: cargo xtask policy-wasm");
 }
 
-// covers: B5a
 #[test]
 fn the_bundle_chooses_the_engine() {
     let rules = include_str!("../data/decision-rules.yaml");

@@ -74,7 +74,6 @@ mod tests {
     use super::*;
     use crate::init::config::tests::sample;
 
-    // covers: A4f
     #[test]
     fn folders_of_the_image_are_there_again_but_none_that_ours_are_in() {
         let run = tempfile::tempdir().expect("a folder");

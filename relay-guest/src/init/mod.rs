@@ -269,7 +269,6 @@ fn report_end(what: &str, code: i32) {
 mod tests {
     use super::*;
 
-    // covers: G6b
     #[test]
     fn programs_in_memory_are_forbidden_where_the_kernel_can_and_it_is_told_where_not() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -71,7 +71,6 @@ mod tests {
     use super::*;
     use crate::init::config::tests::sample;
 
-    // covers: D3c
     #[test]
     fn a_link_that_leads_into_the_apps_folder_is_refused() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -54,7 +54,6 @@ impl fmt::Display for Place {
 mod tests {
     use super::*;
 
-    // covers: F8b
     #[test]
     fn a_source_is_a_file_unless_it_says_otherwise() {
         for (text, source) in [

@@ -89,8 +89,6 @@ mod tests {
     use super::*;
     use crate::init::config::tests::sample;
 
-    // covers: A4 (hosts file, proxy variables)
-    // covers: D11g
     #[test]
     fn the_app_finds_its_names_and_its_proxy() {
         assert_eq!(hosts(&sample()), "127.0.0.1 localhost\n10.64.3.11 x\n127.0.1.1 db.t.nova\n");
@@ -106,7 +104,6 @@ mod tests {
         assert!(!environment.values().any(|value| value.contains("000102030405")), "the token must not be there");
     }
 
-    // covers: A4f
     #[test]
     fn the_app_has_the_home_of_its_user() {
         let users = b"root:x:0:0:root:/root:/bin/sh\nb\xfccher:x:999:999::/var/lib/b:/bin/sh\nnobody:x:7:7:::\n";
@@ -117,7 +114,6 @@ mod tests {
         assert_eq!(environment(&config, None)["HOME"], "/own");
     }
 
-    // covers: D3c
     #[test]
     fn the_app_is_told_where_its_egress_socket_is() {
         let config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };

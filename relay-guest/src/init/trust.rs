@@ -199,7 +199,6 @@ mod tests {
         variables
     }
 
-    // covers: D6d
     #[test]
     fn what_the_app_was_given_on_purpose_stays() {
         let variables = added(&[("SSL_CERT_FILE", "/own.pem"), ("JAVA_TOOL_OPTIONS", "-Xmx1g")]);
@@ -212,7 +211,6 @@ mod tests {
         assert!(!variables.contains_key("SSL_CERT_DIR"));
     }
 
-    // covers: D6q
     #[test]
     fn of_a_file_that_names_the_roots_only_certificates_are_published() {
         const ROOT: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";

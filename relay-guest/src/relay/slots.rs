@@ -244,7 +244,6 @@ mod tests {
         assert_eq!(told, 2);
     }
 
-    // covers: F3a
     #[tokio::test]
     async fn connections_are_spread_and_the_next_goes_where_fewest_are_open() {
         let (slots, _hosts, _dir) = two();
@@ -264,7 +263,6 @@ mod tests {
         assert_eq!(open_at(&slots), [0, 0]);
     }
 
-    // covers: F3a
     #[tokio::test]
     async fn those_that_come_together_are_spread_too() {
         let (slots, _hosts, _dir) = two();
@@ -273,7 +271,6 @@ mod tests {
         assert_eq!(open_at(&slots), [5, 5]);
     }
 
-    // covers: F3b
     #[tokio::test]
     async fn the_other_instance_is_tried_when_the_queue_of_one_is_full() {
         let (slots, hosts, _dir) = two();
@@ -287,7 +284,6 @@ mod tests {
         assert!(full < 5 && full + idle == 20, "{full} and {idle}");
     }
 
-    // covers: F3b
     #[tokio::test]
     async fn an_instance_that_was_killed_a_moment_ago_costs_nothing() {
         let (slots, hosts, _dir) = two();

@@ -149,7 +149,6 @@ mod tests {
 
     const WRONG: [u8; 32] = [7; 32];
 
-    // covers: G6a
     #[tokio::test]
     async fn a_file_that_changes_has_another_digest_also_if_its_size_and_time_stay() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -171,7 +170,6 @@ mod tests {
         digests.of(open()).await.expect("read")
     }
 
-    // covers: G6a
     #[tokio::test]
     async fn a_file_that_rests_and_that_no_app_can_write_is_read_once() {
         let (digests, shell) = (Digests::new(), Path::new("/bin/sh"));
@@ -181,7 +179,6 @@ mod tests {
         assert_eq!(with_wrong_one_known(&digests, shell).await, WRONG, "it was not read again");
     }
 
-    // covers: G6a
     #[tokio::test]
     async fn a_file_that_an_app_can_write_is_read_each_time() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -196,7 +193,6 @@ mod tests {
         assert_eq!(with_wrong_one_known(&digests, &path).await, wanted, "its owner can, also if that is root");
     }
 
-    // covers: G6a
     #[tokio::test]
     async fn a_file_that_takes_long_to_read_each_time_is_not_read() {
         let file = tempfile::NamedTempFile::new().expect("a file");

@@ -54,7 +54,6 @@ mod tests {
         loader(&file)
     }
 
-    // covers: G6d
     #[test]
     fn the_loader_is_read_where_the_file_says_and_what_makes_no_sense_is_none() {
         assert_eq!(named(3, b"/ld\0rest", 8).as_deref(), Some(&b"/ld"[..]));

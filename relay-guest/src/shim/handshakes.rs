@@ -139,7 +139,6 @@ mod tests {
         places.begin_of(Some(user)).expect("not too many")
     }
 
-    // covers: G5a
     #[tokio::test]
     async fn a_start_waits_until_another_of_its_user_is_over_and_one_of_another_user_does_not() {
         let mut places = Places::new(1000);
@@ -156,7 +155,6 @@ mod tests {
         assert_eq!(starts.len(), STARTS, "nobody fills the forwarder with what waits");
     }
 
-    // covers: G5n
     #[tokio::test]
     async fn apps_that_run_take_no_place_from_those_that_start() {
         let mut places = Places::new(2 * THREADS);

@@ -54,7 +54,6 @@ mod tests {
 
     use super::*;
 
-    // covers: G2c
     #[tokio::test]
     async fn only_files_with_several_names_are_open_and_no_more_than_their_user_has_places() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -81,7 +81,6 @@ mod tests {
         Memory::of(std::process::id()).expect("our own memory")
     }
 
-    // covers: G3b
     #[test]
     fn texts_end_at_their_zero_at_the_limit_or_with_an_error() {
         let mut long = vec![b'x'; 3 * PAGE as usize];
@@ -96,7 +95,6 @@ mod tests {
         }
     }
 
-    // covers: G3b
     #[test]
     fn what_was_read_once_does_not_change() {
         let mut text = *b"/usr/bin/true\0";

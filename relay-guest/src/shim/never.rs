@@ -27,7 +27,6 @@ mod tests {
         refusal(&Waiting { id: 1, thread: 1, arch, number, registers })
     }
 
-    // covers: G3b
     #[test]
     fn some_calls_are_refused_whatever_the_node_says() {
         let none = [0; 6];

@@ -250,7 +250,6 @@ mod tests {
 
     use super::*;
 
-    // covers: G3a
     #[test]
     fn a_loader_is_told_only_to_a_node_that_reads_it() {
         let question = |loader: &[u8]| {
@@ -265,7 +264,6 @@ mod tests {
         }
     }
 
-    // covers: G5m
     #[tokio::test]
     async fn what_could_not_be_told_is_told_on_the_next_connection() {
         let node = Node::new();

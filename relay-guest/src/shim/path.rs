@@ -168,7 +168,6 @@ mod tests {
         text
     }
 
-    // covers: G6a
     #[test]
     fn links_and_ways_up_lead_to_the_file_and_its_name_has_none() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -198,7 +197,6 @@ mod tests {
         );
     }
 
-    // covers: G6b
     #[test]
     fn links_of_proc_lead_where_they_lead_the_app_and_files_without_a_name_have_none() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -21,7 +21,6 @@ fn is_ordinary(status: &str) -> bool {
 mod tests {
     use super::*;
 
-    // covers: G6a
     #[test]
     fn only_a_user_without_any_privilege_cannot_write_files_of_root() {
         for (users, capabilities, wanted) in [

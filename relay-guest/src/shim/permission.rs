@@ -52,7 +52,6 @@ fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
 mod tests {
     use super::*;
 
-    // covers: G6e
     #[test]
     fn the_first_class_that_a_thread_is_in_decides_unless_it_has_a_capability() {
         let status = |capabilities| {

@@ -160,7 +160,6 @@ mod tests {
         find(&Waiting { id: 1, thread: std::process::id(), arch: 0, number, registers })
     }
 
-    // covers: G6c
     #[test]
     fn the_interpreter_is_what_the_kernel_takes_for_it() {
         for (text, wanted) in [
@@ -179,7 +178,6 @@ mod tests {
         assert_eq!(named_interpreter(&long.as_bytes()[..FIRST_BYTES]), None, "cut off");
     }
 
-    // covers: G6c
     #[test]
     fn a_script_is_told_with_its_interpreters_and_a_loop_of_them_is_refused() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -200,7 +198,6 @@ mod tests {
         assert_eq!(execve(&path("loop"), &[]).expect_err("a loop"), Errno::LOOP);
     }
 
-    // covers: G6a
     #[test]
     fn execveat_begins_at_its_folder_and_follows_no_last_link_if_told_so() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -222,7 +219,6 @@ mod tests {
         assert_eq!(execveat(c"link", libc::AT_SYMLINK_NOFOLLOW).expect_err("a link"), Errno::LOOP);
     }
 
-    // covers: G6b
     #[test]
     fn what_cannot_be_executed_is_not_opened() {
         let long = "x".repeat(5000);

@@ -7,7 +7,6 @@ use nix::unistd::geteuid;
 use crate::common::{can_refuse_descriptors, eventually};
 use crate::world::World;
 
-// covers: G5a
 #[test]
 fn silent_connections_of_one_user_hold_up_no_start_of_another() {
     if !geteuid().is_root() {
@@ -27,7 +26,6 @@ fn silent_connections_of_one_user_hold_up_no_start_of_another() {
     });
 }
 
-// covers: G5a
 #[test]
 fn whoever_has_no_plan_yet_leaves_nothing_behind_that_takes_long_to_close() {
     let world = World::new();

@@ -10,7 +10,6 @@ use crate::{copy_program, node, starts, write_script};
 /// Where the dynamic loader may be, by architecture.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
 
-// covers: G6a
 #[test]
 fn a_relative_path_and_the_apps_own_program_are_told_by_their_real_names() {
     let world = World::new();
@@ -30,7 +29,6 @@ fn a_relative_path_and_the_apps_own_program_are_told_by_their_real_names() {
     }
 }
 
-// covers: G6a
 #[test]
 fn a_program_that_the_loader_shall_start_does_not_speak_for_it() {
     let world = World::new();
@@ -42,7 +40,6 @@ fn a_program_that_the_loader_shall_start_does_not_speak_for_it() {
     assert_eq!(start.arguments, [loader.as_bytes(), b"/bin/true"], "the log says what it was to start");
 }
 
-// covers: G6e
 #[test]
 fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
     let world = World::new();
@@ -70,7 +67,6 @@ fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
     set_mode("closed", 0o755);
 }
 
-// covers: G6d
 #[test]
 fn a_loader_in_a_place_of_its_own_is_told_so_that_landlock_can_let_it() {
     let world = World::new();

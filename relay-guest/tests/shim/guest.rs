@@ -19,7 +19,6 @@ const SCRIPT: &str = "
     /bin/true; echo \"program $?\"
     exit 42";
 
-// covers: G2a
 #[test]
 fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -53,7 +52,6 @@ fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter(
     }
 }
 
-// covers: G2d
 #[test]
 fn the_documents_start_containers_through_a_program_that_they_cannot_replace() {
     let documents = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");

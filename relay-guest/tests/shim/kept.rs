@@ -14,7 +14,6 @@ const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workd
 /// Exit code of mount(8) when the kernel says no.
 const NO_MOUNT: i32 = 32;
 
-// covers: G2c
 #[test]
 fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them() {
     let world = World::new();
@@ -58,7 +57,6 @@ fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them(
     fs::set_permissions(world.path("work/work"), Permissions::from_mode(0o700)).expect("its mode");
 }
 
-// covers: G2c
 #[test]
 fn the_forwarder_has_such_a_program_open_as_long_as_the_app_runs() {
     let world = World::new();

@@ -52,8 +52,6 @@ fn copy_program(from: impl AsRef<OsStr>, to: impl AsRef<OsStr>) {
     assert!(Command::new("cp").arg(from).arg(to).status().expect("cp").success());
 }
 
-// covers: G2a
-// covers: G6a
 #[test]
 fn a_program_starts_after_the_node_has_seen_its_path_its_digest_and_its_arguments() {
     let world = World::new();
@@ -68,7 +66,6 @@ fn a_program_starts_after_the_node_has_seen_its_path_its_digest_and_its_argument
     assert_eq!(start.arguments, [&b"echo"[..], b"some", b"words"]);
 }
 
-// covers: G2a
 #[test]
 fn a_program_that_does_not_start_is_one_line_and_an_exit_code_as_of_a_shell() {
     let world = World::new();
@@ -91,7 +88,6 @@ fn a_program_that_does_not_start_is_one_line_and_an_exit_code_as_of_a_shell() {
     assert!(code == Some(126) && errors.contains("nova-shim forward"), "{errors}");
 }
 
-// covers: G2a
 #[test]
 fn every_filter_of_a_plan_holds() {
     let world = World::new();
@@ -100,7 +96,6 @@ fn every_filter_of_a_plan_holds() {
     assert_eq!((app.ask("session"), app.ask("mount")), (ENOSYS, EPERM), "the first refuses, the second asks");
 }
 
-// covers: G2b
 #[test]
 fn landlock_forbids_what_the_node_would_allow() {
     let world = World::new();
@@ -116,7 +111,6 @@ fn landlock_forbids_what_the_node_would_allow() {
     assert!(world.run(&["/bin/sh", "-c", "exit 0"]).status.success());
 }
 
-// covers: G2b
 #[test]
 fn an_app_moves_files_between_folders_and_reads_no_memory_of_processes_that_are_not_its_own() {
     let world = World::new();
@@ -132,7 +126,6 @@ fn an_app_moves_files_between_folders_and_reads_no_memory_of_processes_that_are_
     assert!(world.path("file").exists(), "it is where it was");
 }
 
-// covers: G6c
 #[test]
 fn a_script_runs_only_if_its_interpreter_may() {
     let world = World::new();
@@ -149,7 +142,6 @@ fn a_script_runs_only_if_its_interpreter_may() {
     assert_eq!(paths, [node::canonical(script), node::canonical("/bin/sh")], "not the link's name");
 }
 
-// covers: G6a
 #[test]
 fn a_program_is_read_as_the_app_sees_it_also_in_another_mount_namespace() {
     let world = World::new();
@@ -169,7 +161,6 @@ fn a_program_is_read_as_the_app_sees_it_also_in_another_mount_namespace() {
     assert_eq!(files[0].sha256, Some(node::digest(seen.to_str().expect("text"))));
 }
 
-// covers: G6b
 #[test]
 fn programs_in_memory_and_deleted_ones_have_no_path_and_do_not_start() {
     let world = World::new();
@@ -188,7 +179,6 @@ fn programs_in_memory_and_deleted_ones_have_no_path_and_do_not_start() {
     assert_eq!(app.ask("start /none"), ENOENT, "as the kernel says, so that shells go on looking");
 }
 
-// covers: G5a
 #[test]
 fn a_thousand_pipelines_run_while_each_start_is_decided() {
     let world = World::new();
@@ -203,7 +193,6 @@ fn a_thousand_pipelines_run_while_each_start_is_decided() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1000\n", "{output:?}");
 }
 
-// covers: G3b
 #[test]
 fn calls_of_programs_that_are_killed_meanwhile_disturb_no_other() {
     let world = World::new();
@@ -217,7 +206,6 @@ fn calls_of_programs_that_are_killed_meanwhile_disturb_no_other() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "y\n", "{output:?}");
 }
 
-// covers: G5c
 #[test]
 fn a_path_that_another_thread_changes_meanwhile_starts_nothing_outside_of_landlocks_paths() {
     let world = World::new();
@@ -250,7 +238,6 @@ fn a_path_that_another_thread_changes_meanwhile_starts_nothing_outside_of_landlo
     assert!(!mark.exists(), "the other one ran");
 }
 
-// covers: G5a
 #[test]
 fn without_an_answer_calls_fail_in_time_and_a_node_that_is_back_decides_again() {
     let world = World::new();
@@ -271,7 +258,6 @@ fn without_an_answer_calls_fail_in_time_and_a_node_that_is_back_decides_again() 
     eventually("it is told what it left unanswered", || world.node.refused().iter().any(is_it).then_some(()));
 }
 
-// covers: G5a
 #[test]
 fn an_answer_that_comes_too_late_lets_nothing_go_on() {
     let world = World::new();
@@ -285,7 +271,6 @@ fn an_answer_that_comes_too_late_lets_nothing_go_on() {
     assert_eq!(app.ask("session"), 0, "and it is no answer to the next call");
 }
 
-// covers: G2a
 #[test]
 fn exec_trusts_no_forwarder_of_another_user_and_the_forwarder_takes_only_listeners() {
     let world = World::new();
@@ -297,7 +282,6 @@ fn exec_trusts_no_forwarder_of_another_user_and_the_forwarder_takes_only_listene
     assert!(world.run(&["/bin/true"]).status.success(), "others are served as before");
 }
 
-// covers: G7d
 #[test]
 fn a_node_that_asks_people_is_waited_for_as_long_as_it_says() {
     let world = World::new();
@@ -318,7 +302,6 @@ fn slow_to_close(linger: Duration) -> (TcpStream, TcpStream) {
     (slow, reader)
 }
 
-// covers: G5a
 #[test]
 fn a_descriptor_that_takes_long_to_close_holds_up_no_call() {
     let (world, linger) = (World::new(), Duration::from_secs(30));
@@ -333,7 +316,6 @@ fn a_descriptor_that_takes_long_to_close_holds_up_no_call() {
     assert!(begun.elapsed() < linger, "calls had to wait");
 }
 
-// covers: G5b
 #[test]
 fn after_the_forwarders_death_calls_fail_and_the_app_gets_no_listener_of_its_own() {
     let world = World::new();
@@ -344,7 +326,6 @@ fn after_the_forwarders_death_calls_fail_and_the_app_gets_no_listener_of_its_own
     assert_eq!((app.ask("session"), app.ask("start /bin/true"), app.ask("listen")), (ENOSYS, ENOSYS, ENOSYS));
 }
 
-// covers: G5m
 #[test]
 fn the_node_hears_of_a_start_that_the_guest_refuses_because_it_cannot_look_at_the_file() {
     let world = World::new();
@@ -357,7 +338,6 @@ fn the_node_hears_of_a_start_that_the_guest_refuses_because_it_cannot_look_at_th
     assert_eq!(world.node.refused(), [(number, false, 1)], "what a search along PATH meets is no refusal");
 }
 
-// covers: G3b, G10b
 #[test]
 fn what_is_never_allowed_is_refused_without_a_question_and_told_later() {
     let world = World::new();

@@ -4,7 +4,6 @@ use std::process::Command;
 
 use crate::world::World;
 
-// covers: G3c
 #[test]
 fn a_child_that_ends_does_not_interrupt_the_start_of_a_program() {
     if !Command::new("chrt").args(["--fifo", "1", "true"]).output().expect("chrt starts").status.success() {

@@ -98,7 +98,6 @@ mod tests {
 
     use super::*;
 
-    // covers: UDS-U22
     #[test]
     fn there_is_a_socket_for_the_proxy_and_one_for_each_dependency_that_has_room() {
         let mut spec = EndpointSpec::clone(&crate::state::table::tests::endpoint("a", "10.0.0.1", 3).spec());

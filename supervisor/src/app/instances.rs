@@ -73,7 +73,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F3h
     #[test]
     fn a_file_of_endpoints_is_the_same_wherever_a_link_on_the_way_to_it_leads() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -85,7 +84,6 @@ mod tests {
         assert_eq!(as_written(Path::new("a/../b")), absolute("b").expect("a folder"));
     }
 
-    // covers: F3m
     #[test]
     fn a_log_that_fails_or_works_for_a_moment_moves_nobody() {
         let (mut log, start) = (Steady { told: true, differs: None }, Instant::now());

@@ -35,7 +35,6 @@ mod tests {
     use super::*;
     use crate::state::table::tests::endpoint;
 
-    // covers: F5b
     #[test]
     fn an_endpoint_that_ends_before_all_others_serve_is_not_kept() {
         let (table, ends) = (EndpointTable::default(), endpoint("a", "10.0.0.1", 3));

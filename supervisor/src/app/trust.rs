@@ -188,7 +188,6 @@ fn has_named_peers(policy: &Policy) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    // covers: E1d
     #[test]
     fn no_trust_domain_takes_anothers_name() {
         let known = |domain: &str| {

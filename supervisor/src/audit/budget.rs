@@ -118,7 +118,6 @@ mod tests {
         endpoint(pod, "10.0.0.1", 3).spec()
     }
 
-    // covers: L10a
     #[test]
     fn the_budget_of_an_hour_can_be_taken_at_once_and_then_only_who_took_it_waits() {
         let budgets = Budgets::new(Some(3_600_000), &Arc::default());
@@ -135,7 +134,6 @@ mod tests {
         assert!(budgets.wait(&budgets.of(&spec("a")), Source::GUEST) > Duration::ZERO, "all threads see the same");
     }
 
-    // covers: L10a
     #[test]
     fn a_caller_who_takes_the_whole_budget_leaves_others_their_part() {
         let budgets = Budgets::new(Some(1_000_000_000), &Arc::default());
@@ -153,7 +151,6 @@ mod tests {
         assert!(budgets.wait(&called, other) > Duration::from_secs(30), "beyond its part it is as others are");
     }
 
-    // covers: L10a
     #[test]
     fn without_a_number_a_budget_follows_what_is_free() {
         for (free, hourly) in [(200_000_000_000, 10_000_000_000), (1_000_000_000, LEAST), (0, LEAST)] {

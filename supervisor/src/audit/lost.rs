@@ -158,7 +158,6 @@ mod tests {
         ids
     }
 
-    // covers: F5a
     #[test]
     fn what_has_an_end_is_not_lost_and_what_was_told_is_not_told_again() {
         let lines = [
@@ -175,7 +174,6 @@ mod tests {
         assert_eq!(open_after(&lines), ["1"]);
     }
 
-    // covers: F5a
     #[test]
     fn a_lost_line_says_what_was_known_and_claims_nothing_about_the_end() {
         let open = r#"{"time":"2026-01-01T00:00:00.000000Z","kind":"open","decision_id":"1","verdict":"allow","bytes_in":0,"bytes_out":0,"duration_us":5,"input_hash":"1-a"}"#;

@@ -169,7 +169,6 @@ mod tests {
         (serde_json::to_value(&asked).expect("JSON"), erased)
     }
 
-    // covers: B12d
     #[test]
     fn of_a_token_only_what_rules_read_is_told_and_the_rest_is_named() {
         let (input, erased) = masked(&policy(1, rules("")), ISSUER);

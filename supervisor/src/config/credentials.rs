@@ -166,7 +166,6 @@ mod tests {
         document.finish().map(|()| config).map_err(|report| report.to_string())
     }
 
-    // covers: E8a, E8c
     #[test]
     fn a_store_is_asked_by_somebody_over_a_closed_way_for_a_path_of_each_workload() {
         let https = "vault = \"https://vault.example:8200\"\n";

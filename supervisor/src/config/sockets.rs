@@ -32,7 +32,6 @@ mod tests {
         document.finish().map(|()| sockets).map_err(|report| report.to_string())
     }
 
-    // covers: UDS-R2
     #[test]
     fn without_a_section_no_socket_is_reached_and_an_empty_one_means_the_carriers_folders() {
         assert_eq!(read(""), Ok(None));

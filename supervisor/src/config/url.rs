@@ -95,7 +95,6 @@ fn is_loopback(host: &str) -> bool {
 mod tests {
     use super::*;
 
-    // covers: B7a
     #[test]
     fn plaintext_to_other_machines_and_half_urls_are_refused() {
         for bad in [
@@ -116,7 +115,6 @@ mod tests {
         }
     }
 
-    // covers: E8a
     #[test]
     fn the_address_of_a_server_has_no_path() {
         for (text, authority) in [
@@ -132,7 +130,6 @@ mod tests {
         }
     }
 
-    // covers: B7a
     #[test]
     fn the_three_kinds_are_told_apart() {
         let https = parse("https://bundles.example:8443/v1/node-1?a=b").expect("a URL");

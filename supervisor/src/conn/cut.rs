@@ -232,7 +232,6 @@ mod tests {
 
     const CONNECTIONS: usize = 2000;
 
-    // covers: L11b
     #[tokio::test]
     async fn a_new_policy_for_many_connections_leaves_everybody_else_their_turns() {
         let (endpoint, policy) = (endpoint("a", "10.0.0.1", 3), Rc::new(PolicyCell::default()));

@@ -173,7 +173,6 @@ endpoints:
 
     #[test]
     fn a_broken_file_tells_all_mistakes_with_their_place() {
-        // covers: A12
         let broken = GOOD.replace("127.0.0.21", "nowhere").replace("8443", "0").replace("state: ready", "state: on");
         let error = source().parse(broken.as_bytes()).expect_err("refused").to_string();
         assert!(error.matches("endpoints.yaml:").count() >= 3, "{error}");
@@ -188,7 +187,6 @@ endpoints:
         assert!(rows[1].is_ok());
     }
 
-    // covers: E7a
     #[test]
     fn a_dedicated_instance_takes_the_dedicated_rows_of_its_workload_alone() {
         let own = source().dedicated_to(WorkloadId::new("service-a").ok());
@@ -205,7 +203,6 @@ endpoints:
         assert_eq!(rows(&GOOD.replace("    state", "    node: node-1\n    state")).len(), 1);
     }
 
-    // covers: A13
     #[test]
     fn a_check_of_the_app_is_ordered_as_it_is_written() {
         let check =
@@ -218,7 +215,6 @@ endpoints:
         assert_eq!((&order.workload.ports[0].health, order.health), (&HealthCheck::Connect, HealthPlan::default()));
     }
 
-    // covers: UDS-U3
     #[test]
     fn all_ports_of_an_app_on_the_node_lead_to_its_one_socket() {
         let ports =
@@ -241,7 +237,6 @@ endpoints:
 
     #[test]
     fn a_row_becomes_an_order() {
-        // covers: A13
         let order = rows(GOOD).remove(0).expect("valid");
         assert_eq!(order.state, State::Ready);
         assert_eq!(order.workload.spiffe_id.as_str(), "spiffe://dev.invalid/t/t/w/service-a");

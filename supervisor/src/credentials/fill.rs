@@ -62,7 +62,6 @@ fn in_json(value: &[u8]) -> Zeroizing<Vec<u8>> {
 mod tests {
     use super::*;
 
-    // covers: D9c
     #[test]
     fn a_value_ends_no_string_of_its_place() {
         let value = br#"a"b\c&d=e f%"#;

@@ -152,7 +152,6 @@ mod tests {
             .map(|filled| filled.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
-    // covers: D9c
     #[test]
     fn only_whole_placeholders_of_its_own_name_are_replaced() {
         assert_eq!(all("a nova_credential_key, nova_credential_key"), Ok(Some("a S3CRET, S3CRET".to_owned())));
@@ -168,7 +167,6 @@ mod tests {
         }
     }
 
-    // covers: D9c, A12b
     #[test]
     fn what_would_be_longer_than_it_may_become_is_not_filled() {
         let text = "nova_credential_key x ".repeat(100);
@@ -181,7 +179,6 @@ mod tests {
     }
 
     proptest! {
-        // covers: D15c
         #[test]
         fn fuzz_smoke_a_body_is_watched_the_same_however_it_is_cut(
             before in "[nova_credtil ]{0,40}", has in any::<bool>(), after in "[nova_credtil ]{0,40}", cuts in prop::collection::vec(0..80usize, 0..6),
@@ -194,7 +191,6 @@ mod tests {
             prop_assert_eq!(seen, text.contains(PREFIX));
         }
 
-        // covers: D15c
         #[test]
         fn fuzz_smoke_what_is_filled_holds_no_placeholder_and_everything_else(text in "([a-z_ -]|nova_credential_(key)?){0,12}") {
             let once = replaced(text.as_bytes(), "key", b"\x01", 1024);

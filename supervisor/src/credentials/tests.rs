@@ -31,7 +31,6 @@ fn text(credentials: &Credentials, name: &str) -> Option<String> {
     get(credentials, name).and_then(|held| held.value.text().map(|text| String::from_utf8_lossy(text).into_owned()))
 }
 
-// covers: D9f
 #[test]
 fn a_file_that_others_may_read_is_not_used_and_the_operator_is_told() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -49,7 +48,6 @@ fn a_file_that_others_may_read_is_not_used_and_the_operator_is_told() {
     assert!(Credentials::open(Some(&CredentialConfig::Files { dir: dir.path().join("none") })).is_err());
 }
 
-// covers: D9g
 #[test]
 fn a_changed_value_has_another_version_and_an_unchanged_one_keeps_its_own() {
     let dir = tempfile::tempdir().expect("a folder");

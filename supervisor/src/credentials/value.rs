@@ -180,7 +180,6 @@ mod tests {
         Value::parse(file).err().map_or_else(|| "none".to_owned(), |error| error.to_string())
     }
 
-    // covers: D9f
     #[test]
     fn a_value_that_would_end_its_header_field_is_refused_and_never_quoted() {
         for bad in ["abc\r\nX-Evil: 1", "abc\r", "a\nb", "\n\n", "abc\0", "a\tb", "a\u{7f}", "a\u{85}b"] {

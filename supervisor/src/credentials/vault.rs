@@ -203,7 +203,6 @@ mod tests {
 
     use super::*;
 
-    // covers: E8a
     #[tokio::test]
     async fn an_app_is_not_let_out_before_the_store_has_answered_or_is_known_to_be_away() {
         let (_dir, config) = fake::serve(|_| None);

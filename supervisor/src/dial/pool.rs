@@ -277,7 +277,6 @@ mod tests {
         pool.open(Needs { quota: &quota(), once: false, after: None }, open).await.expect("open")
     }
 
-    // covers: D5f
     #[tokio::test]
     async fn a_connection_that_is_never_idle_is_still_given_up_at_its_age() {
         assert_eq!(Pool::new(Speaks::Http1, Limits::default()).max_age, Duration::from_secs(300));

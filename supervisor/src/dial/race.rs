@@ -94,7 +94,6 @@ mod tests {
         })
     }
 
-    // covers: D7f
     #[test]
     fn families_take_turns_and_ipv6_is_first() {
         let all = ["1.1.1.1", "1.1.1.2", "1.1.1.3", "2606::1", "2606::2"].map(|text| text.parse().expect("an address"));
@@ -102,7 +101,6 @@ mod tests {
         assert_eq!(ordered, ["2606::1", "1.1.1.1", "2606::2", "1.1.1.2", "1.1.1.3"]);
     }
 
-    // covers: D7f
     #[test]
     fn an_address_that_says_nothing_costs_a_quarter_of_a_second_and_not_its_deadline() {
         let mut left = addresses(&["2606::1", "1.1.1.1", "1.1.1.2"]);
@@ -116,7 +114,6 @@ mod tests {
         assert_eq!(left, addresses(&["2606::1", "1.1.1.2"]));
     }
 
-    // covers: D7g
     #[test]
     fn a_refusal_makes_the_next_replica_start_at_once() {
         let tried = RefCell::new(Vec::new());
@@ -130,7 +127,6 @@ mod tests {
         assert!(waited < NEXT_ATTEMPT, "{waited:?}");
     }
 
-    // covers: D7g
     #[test]
     fn when_all_fail_the_last_failure_is_told() {
         let mut all = addresses(&["1.1.1.1", "1.1.1.2"]);

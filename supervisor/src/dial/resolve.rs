@@ -244,7 +244,6 @@ mod tests {
         check_name(host, &target).err().map(|failure| failure.detail)
     }
 
-    // covers: D7d
     #[test]
     fn a_name_adds_at_most_three_labels_and_a_hundred_bytes_to_a_wildcard() {
         let label = "x".repeat(50);
@@ -259,8 +258,6 @@ mod tests {
         );
     }
 
-    // covers: D7.28
-    // covers: D7.29
     #[test]
     fn special_names_are_refused_whatever_a_bundle_says() {
         for name in ["localhost", "a.localhost", "metadata.google.internal", "instance-data"] {

@@ -199,7 +199,6 @@ mod tests {
     use crate::identity::{TrustBundles, TrustDomain};
     use crate::state::table::tests::endpoint;
 
-    // covers: L9c
     #[test]
     fn callers_and_callees_that_are_gone_take_no_memory_without_end() {
         let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());

@@ -153,7 +153,6 @@ pub(super) mod tests {
         bytes
     }
 
-    // covers: A7d
     #[test]
     fn tls_must_name_the_decided_host() {
         let verdict = kind(&client_hello("evil.test"));
@@ -180,7 +179,6 @@ pub(super) mod tests {
         assert_eq!(kind(&[0x16, 3, 1, 0, 4, 9, 9, 9, 9]), Verdict::Tls { sni: None });
     }
 
-    // covers: D17h
     #[test]
     fn a_hello_of_tls_1_1_gets_an_alert_and_names_nobody_in_a_tunnel_that_nobody_reads() {
         let name = b"i.test";
@@ -197,7 +195,6 @@ pub(super) mod tests {
         assert_eq!(check(&kind(&record), "i.test", false), Some(Reason::SniMismatch));
     }
 
-    // covers: D17h
     #[test]
     fn nothing_of_tls_passes_in_front_of_a_hello() {
         let warning = [0x15, 3, 1, 0, 2, 1, 90];
@@ -240,7 +237,6 @@ pub(super) mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
-        // covers: C13.3
         #[test]
         fn fuzz_smoke_a_hello_names_the_same_host_however_it_is_cut(
             lengths in prop::collection::vec(1..600usize, 1..8),
@@ -254,7 +250,6 @@ pub(super) mod tests {
             }
         }
 
-        // covers: C13.3
         #[test]
         fn fuzz_smoke_what_is_known_of_any_bytes_stays_whatever_follows(
             edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>(), any::<bool>()), 1..6),

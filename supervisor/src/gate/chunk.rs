@@ -98,7 +98,6 @@ mod tests {
         }
     }
 
-    // covers: L3f
     #[test]
     fn an_app_may_pad_its_sizes_and_extend_their_lines() {
         for line in ["5 \r\n", "5\t \r\n", "5;a=b\r\n", "5 ; a\r\n", "5;\r\n", "00000000000000000005\r\n"] {

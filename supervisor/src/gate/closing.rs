@@ -122,7 +122,6 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_millis(50);
 
-    // covers: A12b
     #[tokio::test]
     async fn a_peer_that_makes_no_room_for_the_last_answer_is_waited_for_until_the_deadline() {
         let (mut ours, _theirs) = tokio::io::duplex(4);
@@ -135,7 +134,6 @@ mod tests {
         assert!(close(&mut closing, &mut ours).await.is_ok(), "it is over");
     }
 
-    // covers: A12b
     #[tokio::test]
     async fn a_peer_that_makes_no_room_for_the_end_of_this_side_is_waited_for_until_the_deadline() {
         for closing in [Closing::with_answer(Bytes::new()), Closing::of_this_side()] {

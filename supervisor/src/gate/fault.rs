@@ -218,7 +218,6 @@ mod tests {
         Fault::of_request(refusal, bytes.as_bytes(), false, &Limits::default()).text
     }
 
-    // covers: L4a
     #[test]
     fn every_refusal_has_words_and_none_of_them_is_a_value() {
         for refusal in Refusal::ALL {
@@ -230,7 +229,6 @@ mod tests {
         }
     }
 
-    // covers: L4a
     #[test]
     fn the_place_is_named_as_its_sender_counts() {
         let head = "\r\nGET / HTTP/1.1\r\nHost: a\r\n";

@@ -33,7 +33,6 @@ pub(super) fn check_begin(bytes: &[u8]) -> Result<(), Refusal> {
 mod tests {
     use super::*;
 
-    // covers: L21a
     #[test]
     fn another_protocol_is_known_by_its_first_bytes() {
         let cases: [(&[u8], Refusal); 14] = [

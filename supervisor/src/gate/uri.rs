@@ -62,7 +62,6 @@ mod tests {
     use super::*;
 
     proptest! {
-        // covers: L3c
         #[test]
         fn every_target_is_a_uri_in_its_spelling_and_comes_back_as_it_was(target in "/[!-\"$-~]{0,60}") {
             let spelled = in_a_uri(&target);

@@ -84,7 +84,6 @@ pub(super) fn is_for_proxies(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    // covers: L14a
     #[test]
     fn the_table_is_in_order_and_says_nothing_twice() {
         let begin = |entry: &'static str| entry.trim_end_matches('*');

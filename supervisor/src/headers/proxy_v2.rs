@@ -142,7 +142,6 @@ mod tests {
         Tls { version: "TLS 1.3", alpn: b"", server_name: "", certificate: None, common_name: "", spiffe_id: None }
     }
 
-    // covers: C7a
     #[test]
     fn every_byte_is_the_one_that_ghostunnel_sends() {
         let (with_cn, without_cn) = (theirs("cert_cn"), theirs("cert_no_cn"));
@@ -156,7 +155,6 @@ mod tests {
         assert_eq!(ours(false, Some(&Tls { version: "TLS 1.2", ..named })), theirs("tls12_v4"));
     }
 
-    // covers: C7a
     #[test]
     fn the_identity_is_the_last_tlv_and_changes_nothing_before_it() {
         let certificate = theirs("cert_cn");
@@ -177,7 +175,6 @@ mod tests {
         assert_eq!((mixed[13], mixed.len()), (TCP6, 52));
     }
 
-    // covers: C7a
     #[test]
     fn a_certificate_that_does_not_fit_is_refused_instead_of_cut() {
         let with = |length: usize| {
@@ -205,7 +202,6 @@ mod tests {
     }
 
     proptest! {
-        // covers: C13a
         #[test]
         fn fuzz_smoke_what_is_written_is_read_again(
             ports in any::<(u16, u16)>(),

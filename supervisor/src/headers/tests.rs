@@ -124,7 +124,6 @@ fn identity_that_a_client_sent_never_crosses() {
     assert_eq!(headers.get_all(XFF).iter().collect::<Vec<_>>(), ["10.0.0.1"]);
 }
 
-// covers: L14a
 #[test]
 fn what_an_app_says_of_itself_to_hosts_outside_passes() {
     let said = [
@@ -153,7 +152,6 @@ fn what_an_app_says_of_itself_to_hosts_outside_passes() {
     assert_eq!(names(&headers), said);
 }
 
-// covers: L14b
 #[test]
 fn what_a_trusted_proxy_may_say_stays_in_its_one_spelling() {
     let mut headers = map(&[
@@ -337,7 +335,6 @@ fn near_name() -> impl Strategy<Value = HeaderName> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: C7.5, C13.2
     #[test]
     fn fuzz_smoke_no_header_that_speaks_for_us_survives_in_any_spelling(
         names in prop::collection::vec(near_name(), 0..12), named in prop::collection::vec(near_name(), 0..4),

@@ -87,7 +87,6 @@ mod tests {
         }
     }
 
-    // covers: E5d
     #[test]
     fn a_broken_key_is_not_quoted() {
         let text = b"-----BEGIN PRIVATE KEY-----\nc2VjcmV0!!!\n-----END PRIVATE KEY-----\n";
@@ -106,7 +105,6 @@ mod tests {
         left.windows(text.len()).any(|part| part == text.as_bytes())
     }
 
-    // covers: E5d
     #[test]
     fn what_the_parser_has_read_of_a_key_is_wiped() {
         // Bytes whose base64 is one word again and again.

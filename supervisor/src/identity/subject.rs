@@ -92,7 +92,6 @@ mod tests {
         subject(&[&[(CN, tag, value)]]).expect("a subject")
     }
 
-    // covers: C2g
     #[test]
     fn a_subject_is_written_as_rfc_4514_says_whatever_its_letters_are() {
         assert_eq!(cn(0x0c, "Zo\u{eb} \u{1f600}".as_bytes()), r"CN=Zo\C3\AB \F0\9F\98\80");
@@ -108,7 +107,6 @@ mod tests {
         assert_eq!(cn(0x04, &[1, 2]), "CN=#04020102");
     }
 
-    // covers: C2g
     #[test]
     fn parts_come_in_reverse_and_types_without_a_name_as_numbers() {
         let private: &[u8] = &[0x2b, 6, 1, 4, 1, 0x84, 0x59, 1];

@@ -114,7 +114,6 @@ mod tests {
         ("forwarded", "for=203.0.113.9"),
     ];
 
-    // covers: L14b
     #[test]
     fn only_a_trusted_proxy_says_for_whom_it_calls_and_its_own_address_comes_last() {
         assert_eq!(told("10.0.9.1", &SAID), ["x-forwarded-for: 10.0.9.1", "x-forwarded-proto: http"]);

@@ -240,7 +240,6 @@ mod tests {
         }
     }
 
-    // covers: L9c
     #[test]
     fn an_endpoint_that_is_gone_leaves_no_configuration_on_any_thread() {
         let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());

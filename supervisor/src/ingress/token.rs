@@ -177,7 +177,6 @@ mod tests {
         bearer(&headers).map(|token| token.map(str::to_owned))
     }
 
-    // covers: L14c
     #[test]
     fn whatever_an_app_may_take_for_a_bearer_token_is_one_or_is_refused() {
         for good in ["Bearer a.b.c", "bearer a.b.c", "BEARER   a.b.c"] {

@@ -64,7 +64,6 @@ mod tests {
         }
     }
 
-    // covers: C2c
     #[test]
     fn a_subject_cannot_add_a_part_of_its_own() {
         let peer = peer(Names {
@@ -76,7 +75,6 @@ mod tests {
         assert_eq!(text("spiffe://t/a", &peer), wanted);
     }
 
-    // covers: C2c
     #[test]
     fn names_beyond_what_a_server_reads_are_left_out_whole() {
         let label = "x".repeat(60);

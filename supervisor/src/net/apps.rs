@@ -161,7 +161,6 @@ mod tests {
         }
     }
 
-    // covers: UDS-C25
     #[tokio::test]
     async fn every_outcome_is_counted_from_zero() {
         let node = Node::new(true);

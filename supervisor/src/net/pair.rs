@@ -163,7 +163,6 @@ mod tests {
         tokio::time::timeout(PATIENCE, news.next()).await.expect("it says something")
     }
 
-    // covers: F3i
     #[tokio::test]
     async fn an_instance_hears_when_the_other_one_begins_and_ceases_to_serve_an_address() {
         let (a, b) = (Pair { slot: 0 }, Pair { slot: 1 });
@@ -182,7 +181,6 @@ mod tests {
         }
     }
 
-    // covers: F3h
     #[tokio::test]
     async fn two_that_read_one_file_of_endpoints_see_each_other_come_and_go() {
         let file = format!("/{}/endpoints.yaml", std::process::id());

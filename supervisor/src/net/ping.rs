@@ -92,7 +92,6 @@ fn is_answer(message: &[u8], sequence: u16) -> bool {
 mod tests {
     use super::*;
 
-    // covers: D10d
     #[test]
     fn only_the_answer_to_this_very_ping_counts() {
         let mut answer = request(7);

@@ -71,7 +71,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F3g
     #[test]
     fn two_instances_cannot_take_the_same_guests() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -88,7 +87,6 @@ mod tests {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
-    // covers: F3g
     #[test]
     fn workloads_whose_long_names_begin_alike_have_a_slot_each() {
         let dir = tempfile::tempdir().expect("a folder");

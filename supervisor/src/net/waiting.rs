@@ -109,7 +109,6 @@ mod tests {
         (PodUid::new(pod).expect("a uid"), SocketFile::new("app.sock").expect("a name"))
     }
 
-    // covers: UDS-N6
     #[tokio::test(start_paused = true)]
     async fn however_many_wait_for_an_app_that_never_accepts_one_of_them_tries() {
         let (lines, (pod, file), tries) = (Lines::default(), app("stuck"), Cell::new(0));
@@ -130,7 +129,6 @@ mod tests {
         assert!(lines.pass(&pod, &file, Duration::ZERO, || async { Ok(()) }).await.is_ok());
     }
 
-    // covers: UDS-N6
     #[tokio::test(start_paused = true)]
     async fn all_who_wait_come_through_soon_after_there_is_room_and_no_other_app_is_held_up() {
         let (lines, (pod, file), began) = (Lines::default(), app("busy"), Instant::now());
@@ -148,7 +146,6 @@ mod tests {
         assert!(other < Duration::from_secs(2) && began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
     }
 
-    // covers: UDS-N6
     #[tokio::test(start_paused = true)]
     async fn an_app_that_was_stuck_once_is_tried_soon_when_its_queue_is_full_again() {
         let (lines, (pod, file)) = (Lines::default(), app("busy"));

@@ -59,7 +59,6 @@ mod tests {
     use super::*;
     use crate::state::table::tests::endpoint;
 
-    // covers: F4a
     #[tokio::test(start_paused = true)]
     async fn the_time_for_a_last_request_begins_when_the_answer_before_it_has_ended() {
         let (endpoint, in_flight) = (endpoint("a", "10.0.0.1", 3), InFlight::default());

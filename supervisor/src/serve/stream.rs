@@ -223,7 +223,6 @@ mod tests {
 
     use super::*;
 
-    // covers: C9h
     #[test]
     fn a_window_that_stays_shut_ends_its_stream_after_the_deadline() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

@@ -130,7 +130,6 @@ mod tests {
     use crate::state::memory::Account;
     use crate::state::table::tests::endpoint;
 
-    // covers: L9b
     #[tokio::test]
     async fn who_opens_one_silent_connection_after_the_other_has_a_third_of_the_memory_and_others_are_served() {
         let budget = Budget::of(8192, 1 << 20);

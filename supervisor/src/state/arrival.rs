@@ -69,7 +69,6 @@ mod tests {
 
     use super::*;
 
-    // covers: A12b, D17a
     #[tokio::test]
     async fn only_a_few_connections_are_on_their_way_and_one_that_begins_makes_room() {
         let arrivals = Arrivals::default();

@@ -180,7 +180,6 @@ fn one_more(used: &AtomicUsize, most: usize) -> bool {
 mod tests {
     use super::*;
 
-    // covers: C10b
     #[test]
     fn no_endpoint_can_take_anothers_share() {
         let budget = Budget::new(40, 8, 0);
@@ -198,7 +197,6 @@ mod tests {
         assert_eq!(quiet.take(), Some(Place::Shared));
     }
 
-    // covers: C10b
     #[test]
     fn an_endpoint_that_joins_a_full_node_has_its_share_at_once() {
         let budget = Budget::new(40, 8, 0);
@@ -210,7 +208,6 @@ mod tests {
         assert_eq!(budget.view().guaranteed, 20);
     }
 
-    // covers: C10b
     #[test]
     fn spare_descriptors_have_equal_parts_too() {
         let budget = Budget::new(40, 8, 0);
@@ -221,7 +218,6 @@ mod tests {
         assert!(greedy.take_spare() && !greedy.take_spare());
     }
 
-    // covers: C9e
     #[test]
     fn what_an_endpoint_may_have_is_divided_by_those_who_serve_it() {
         let budget = Budget::unlimited();
@@ -233,7 +229,6 @@ mod tests {
         }
     }
 
-    // covers: C10b
     #[test]
     fn the_budget_leaves_a_quarter_of_the_files_for_everything_else() {
         assert_eq!(Budget::of(1024, 0).view().connections, 384);

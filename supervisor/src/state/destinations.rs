@@ -242,7 +242,6 @@ mod tests {
         now(std::pin::pin!(trial.place(most)))
     }
 
-    // covers: L1c
     #[test]
     fn a_destination_where_somebody_was_answered_is_not_dead_whatever_came_of_it() {
         let destinations = Destinations::default();
@@ -260,7 +259,6 @@ mod tests {
         assert!(is_dead(&destinations, "a:1", since));
     }
 
-    // covers: D12a
     #[test]
     fn one_dial_finds_out_for_all_that_a_destination_is_dead() {
         let destinations = Destinations::default();
@@ -277,7 +275,6 @@ mod tests {
         assert!(is_dead(&destinations, "a:1", since));
     }
 
-    // covers: D12a
     #[test]
     fn everybody_dials_a_destination_that_answers() {
         let destinations = Destinations::default();
@@ -290,7 +287,6 @@ mod tests {
         assert_eq!(held.len(), 50);
     }
 
-    // covers: D12a
     #[test]
     fn a_dial_that_is_given_up_says_nothing_and_the_next_one_has_its_turn() {
         let destinations = Destinations::default();
@@ -301,7 +297,6 @@ mod tests {
         assert!(now(other.as_mut()).is_some_and(|trial| trial.is_ok_and(|trial| trial.turn.is_some())));
     }
 
-    // covers: D12c
     #[test]
     fn a_destination_has_as_many_places_as_the_cap_and_gets_them_back() {
         let destinations = Destinations::default();
@@ -323,7 +318,6 @@ mod tests {
         }
     }
 
-    // covers: D12a
     #[test]
     fn what_is_remembered_has_a_bound_and_a_full_memory_refuses_nobody() {
         let destinations = Destinations::default();
@@ -336,7 +330,6 @@ mod tests {
         assert!(known <= IDLE_MOST, "{known}");
     }
 
-    // covers: D12a, D12c
     #[test]
     fn however_many_destinations_are_touched_what_is_in_use_keeps_its_count_and_a_new_one_has_its_own() {
         let destinations = Destinations::default();

@@ -52,7 +52,6 @@ mod tests {
 
     use super::*;
 
-    // covers: D10f
     #[test]
     fn a_rules_second_is_its_own_and_a_refused_ping_keeps_no_place() {
         let (echoes, began) = (Arc::<Echoes>::default(), Instant::now());
@@ -65,7 +64,6 @@ mod tests {
         assert_eq!(echoes.open.load(Ordering::Relaxed), 0);
     }
 
-    // covers: D10f
     #[test]
     fn pings_on_their_way_are_bounded_whatever_rules_allow() {
         let echoes = Arc::<Echoes>::default();
@@ -75,7 +73,6 @@ mod tests {
         assert!(echoes.take("fast", 1000).is_some());
     }
 
-    // covers: D10f
     #[test]
     fn rules_that_come_and_go_take_no_memory_for_ever() {
         let echoes = Arc::<Echoes>::default();

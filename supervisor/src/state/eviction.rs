@@ -177,7 +177,6 @@ mod tests {
         IpAddr::from([192, 0, 2, last]).into()
     }
 
-    // covers: L1b
     #[test]
     fn whoever_holds_most_loses_the_one_that_came_first() {
         let callers = Arc::<Evictable>::default();
@@ -195,7 +194,6 @@ mod tests {
         assert!(callers.lock().by_source.is_empty());
     }
 
-    // covers: L1b
     #[test]
     fn busy_ones_are_asked_when_they_are_idle_and_no_sooner() {
         let callers = Arc::<Evictable>::default();
@@ -215,7 +213,6 @@ mod tests {
         assert!(now.by_source.is_empty() && now.aside.is_empty());
     }
 
-    // covers: L1b
     #[test]
     fn a_burst_takes_nothing_from_itself() {
         let (callers, began) = (Arc::<Evictable>::default(), Instant::now());
@@ -227,7 +224,6 @@ mod tests {
         assert!(was_asked || first.asked().now_or_never().is_some());
     }
 
-    // covers: L9b
     #[test]
     fn who_needs_room_that_it_has_used_up_itself_takes_it_from_nobody_else() {
         let (callers, began) = (Arc::<Evictable>::default(), Instant::now());

@@ -66,7 +66,6 @@ mod tests {
         IpAddr::from([192, 0, 2, last]).into()
     }
 
-    // covers: C9a, L1b
     #[test]
     fn one_more_than_the_places_waits_and_another_source_is_next() {
         let handshakes = Arc::<Handshakes>::default();
@@ -83,7 +82,6 @@ mod tests {
         assert_eq!(first.len(), 1);
     }
 
-    // covers: L1b, D6j
     #[test]
     fn a_place_that_was_given_to_somebody_who_has_just_left_is_not_lost() {
         let handshakes = Arc::<Handshakes>::default();

@@ -121,7 +121,6 @@ mod tests {
         all
     }
 
-    // covers: L1b
     #[test]
     fn one_source_that_waits_a_thousand_times_holds_up_nobody_elses_single_call() {
         let mut line = Line::default();
@@ -133,7 +132,6 @@ mod tests {
         assert_eq!(served(&mut many), [1], "in the order in which they came");
     }
 
-    // covers: L1b
     #[test]
     fn hosts_of_one_ipv6_network_take_one_turn_and_a_mapped_address_is_the_same_host() {
         assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
@@ -141,7 +139,6 @@ mod tests {
         assert_eq!(of("::ffff:192.0.2.1"), of("192.0.2.1"));
     }
 
-    // covers: L1b
     #[test]
     fn who_has_given_up_is_passed_over_and_leaves_nothing_behind() {
         let mut line = Line::default();

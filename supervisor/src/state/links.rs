@@ -180,7 +180,6 @@ mod tests {
         std::net::IpAddr::from([192, 0, 2, 1]).into()
     }
 
-    // covers: L1d
     #[tokio::test]
     async fn calls_to_the_app_wait_when_its_relay_is_full_and_leave_room_for_calls_of_the_app() {
         let (links, other) = (Links::within(&Budget::unlimited()), other());
@@ -202,7 +201,6 @@ mod tests {
         assert_eq!((links.open.load(Ordering::Relaxed), links.are_crowded()), (0, false));
     }
 
-    // covers: L1d, F3h
     #[tokio::test(start_paused = true)]
     async fn two_instances_together_carry_what_one_may_and_the_one_that_is_left_has_all_of_it() {
         let budget = Budget::unlimited();
@@ -222,7 +220,6 @@ mod tests {
         assert!(timeout(10 * LOOK, waiting).await.is_ok(), "the other instance has ended");
     }
 
-    // covers: F3h
     #[tokio::test]
     async fn who_was_alone_serves_on_as_before_until_less_is_open() {
         let budget = Budget::unlimited();

@@ -100,7 +100,6 @@ mod tests {
         held
     }
 
-    // covers: L9b
     #[test]
     fn who_takes_all_it_can_leaves_room_for_others_of_its_endpoint_and_more_for_other_endpoints() {
         let process = Memory::limited(120_000);
@@ -116,7 +115,6 @@ mod tests {
         assert!(process.held() < process.limit());
     }
 
-    // covers: L9b
     #[test]
     fn what_is_given_back_is_given_back_everywhere() {
         let process = Memory::limited(1000);

@@ -109,7 +109,6 @@ mod tests {
         Found { addresses: Arc::new(["1.1.1.1".parse().expect("an address")]), canonical: None }
     }
 
-    // covers: D7.17
     #[test]
     fn an_answer_is_good_for_as_long_as_its_server_says_and_five_minutes_at_most() {
         let (names, now) = (Names::default(), Instant::now());
@@ -122,7 +121,6 @@ mod tests {
         assert!(known("long.test", SECOND * 299) && !known("long.test", SECOND * 300));
     }
 
-    // covers: D7e
     #[test]
     fn names_are_bounded_and_the_one_that_ends_first_goes() {
         let (names, now) = (Names::default(), Instant::now());
@@ -140,7 +138,6 @@ mod tests {
         assert_eq!((0..MOST).filter(|n| names.known_at(&format!("{n}.test"), now).is_none()).count(), 1);
     }
 
-    // covers: D7d
     #[test]
     fn questions_above_the_budget_wait_for_their_turn_and_are_refused_when_that_is_too_far_away() {
         let (names, began) = (Names::default(), Instant::now());
@@ -155,7 +152,6 @@ mod tests {
         assert!(turns.contains(&None));
     }
 
-    // covers: L1a
     #[tokio::test]
     async fn an_answer_without_a_time_to_live_serves_everybody_who_waited_for_it_and_nobody_later() {
         let (names, now) = (Names::default(), Instant::now());

@@ -114,7 +114,6 @@ pub(crate) mod testing {
         Arc::new(Policy::load(bundle).expect("it loads"))
     }
 
-    // covers: F3m
     #[test]
     fn an_instance_decides_while_it_has_a_policy_and_can_write_down_what_that_says() {
         let cell = PolicyCell::default();
@@ -129,7 +128,6 @@ pub(crate) mod testing {
         assert!(!cell.decides());
     }
 
-    // covers: F3k
     #[test]
     fn calls_of_an_app_are_left_only_to_an_instance_that_can_do_more_for_them() {
         let (budget, spec) = (Budget::unlimited(), endpoint("a", "10.0.0.1", 3).spec());

@@ -159,7 +159,6 @@ mod tests {
         std::iter::from_fn(|| quota.take().ok()).collect()
     }
 
-    // covers: C10b
     #[test]
     fn what_one_caller_opens_is_bounded_by_its_endpoints_part_and_comes_back() {
         let endpoint = alone();
@@ -173,7 +172,6 @@ mod tests {
         assert_eq!(all(&quota).len(), 17);
     }
 
-    // covers: C10b
     #[test]
     fn what_is_kept_with_a_connection_is_given_back_with_it_whoever_used_it() {
         let endpoint = alone();
@@ -193,7 +191,6 @@ mod tests {
         assert!(Spare::take(&endpoint).is_some() && !quota.own_in_use.get());
     }
 
-    // covers: C10b
     #[test]
     fn what_waits_in_a_pool_takes_no_place_of_a_caller() {
         let endpoint = alone();

@@ -49,7 +49,6 @@ impl<K: Hash + Eq + Clone, V: Clone> Shards<K, V> {
 mod tests {
     use super::*;
 
-    // covers: F2b
     #[test]
     fn a_copy_with_a_change_shares_all_other_parts_and_leaves_the_first_as_it_was() {
         let mut first = Shards::default();

@@ -42,7 +42,6 @@ impl Silence {
 mod tests {
     use super::*;
 
-    // covers: F3j
     #[test]
     fn a_guest_is_silent_when_it_has_not_called_for_long() {
         let silence = Silence::default();

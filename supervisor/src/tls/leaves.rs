@@ -88,7 +88,6 @@ mod tests {
         Arc::new(PodCas::self_signed(Duration::from_secs(3600)).make("x", &names, SystemTime::now()).expect("made"))
     }
 
-    // covers: D6b
     #[test]
     fn a_leaf_is_made_once_for_each_endpoint_and_name() {
         let (leaves, one, other) = (Leaves::default(), ca("*.test"), ca("*.test"));
@@ -99,7 +98,6 @@ mod tests {
         assert!(leaves.config(&one, "a.other", &[]).is_err());
     }
 
-    // covers: D6b
     #[test]
     fn a_leaf_of_a_clock_that_was_ahead_is_made_anew() {
         let (leaves, ca) = (Leaves::default(), ca("*.test"));
@@ -111,7 +109,6 @@ mod tests {
         assert!(!Arc::ptr_eq(&first, &leaves.config(&ca, "a.test", &[]).expect("a leaf")));
     }
 
-    // covers: D6b
     #[test]
     fn names_without_end_take_no_memory_without_end() {
         let (leaves, one, other) = (Leaves::default(), ca("*.test"), ca("*.test"));

@@ -147,7 +147,6 @@ mod tests {
         KeySet::parse("keys.json", format!(r#"{{"keys":[{}]}}"#, keys.join(",")).as_bytes())
     }
 
-    // covers: C6a
     #[test]
     fn keys_that_are_shared_short_or_for_something_else_are_passed_over() {
         let useless = [
@@ -171,7 +170,6 @@ mod tests {
         assert!(found.find(Some("a"), Algorithm::ES256).is_none());
     }
 
-    // covers: C6a
     #[test]
     fn what_is_no_set_is_refused_with_what_to_do() {
         for bad in ["", "[]", "{}", r#"{"keys":{}}"#, r#"{"keys":[]}"#, "\u{0}"] {
@@ -182,7 +180,6 @@ mod tests {
         assert!(matches!(set(&many), Err(KeyError::Form { .. })));
     }
 
-    // covers: C6d
     #[test]
     fn a_key_is_found_by_its_id_and_algorithm_and_never_guessed() {
         let found = set(&[ec(r#","kid":"a""#), ec(r#","kid":"b""#)]).expect("two keys");

@@ -26,7 +26,6 @@ pub(super) fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    // covers: C6j
     #[test]
     fn a_name_of_any_text_is_short_printable_and_its_own() {
         assert_eq!(shown("alice@example.com"), "alice@example.com");

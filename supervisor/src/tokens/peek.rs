@@ -75,7 +75,6 @@ mod tests {
         format!("{}.{}.c2ln", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims)).into_bytes()
     }
 
-    // covers: C6c
     #[test]
     fn what_is_no_token_and_what_demands_more_than_a_token_is_refused() {
         let good = token(r#"{"alg":"ES256"}"#, "{}");
@@ -105,7 +104,6 @@ mod tests {
         assert_eq!(Peeked::parse(&vec![b'a'; MAX_TOKEN + 1]), Err(Fault::Oversized));
     }
 
-    // covers: C6c
     #[test]
     fn key_urls_and_keys_in_a_header_are_not_read() {
         let header =

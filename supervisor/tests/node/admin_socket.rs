@@ -1,5 +1,4 @@
 //! The operator's socket: who and what is refused, replay and explain, and the commands that ask it.
-// covers: A9b
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -274,7 +273,6 @@ fn explain_without_a_policy_or_with_a_wrong_input_says_what_to_do() {
     assert!(error_text(&output).contains("dest_host"), "{}", error_text(&output));
 }
 
-// covers: A9b
 #[test]
 fn explain_names_the_test_that_failed() {
     let served = Served::start();
@@ -307,7 +305,6 @@ fn explain_takes_a_call_from_options_or_as_json() {
     assert_eq!(output.status.code(), Some(2));
 }
 
-// covers: A9b
 #[test]
 fn whoever_asked_before_the_answers_are_for_a_supervisor_with_the_features_of_this_one() {
     const RULES: &str = "rules:\n- {id: out, tenant: t, from: {workload: x}, to: {external: api.example, port: 443, via: corp}, http: {methods: [GET]}}\n";
@@ -331,8 +328,6 @@ fn whoever_asked_before_the_answers_are_for_a_supervisor_with_the_features_of_th
 }
 
 /// A pair as people write it: both ends live here, so each is asked and may refuse.
-// covers: B11c
-// covers: B11f
 #[test]
 fn a_pair_is_explained_at_both_ends_on_todays_and_on_earlier_rules() {
     let served = Served::start();
@@ -373,7 +368,6 @@ fn a_pair_is_explained_at_both_ends_on_todays_and_on_earlier_rules() {
     }
 }
 
-// covers: B11f
 #[test]
 fn the_command_explains_a_pair_as_text_and_as_one_object() {
     let served = Served::start();
@@ -393,7 +387,6 @@ fn the_command_explains_a_pair_as_text_and_as_one_object() {
     assert!(error_text(&output).contains("remedy"), "{}", error_text(&output));
 }
 
-// covers: A9b
 #[test]
 fn replay_gives_another_verdict_after_the_rules_changed() {
     let served = Served::start();
@@ -418,7 +411,6 @@ fn replay_gives_another_verdict_after_the_rules_changed() {
     assert!(out.is_ascii() && !out.contains('|'), "plain text in a pipe: {out}");
 }
 
-// covers: A9f
 #[test]
 fn replay_finds_a_recent_decision_in_a_log_of_any_size() {
     let served = Served::start();
@@ -431,7 +423,6 @@ fn replay_finds_a_recent_decision_in_a_log_of_any_size() {
     assert_eq!(answer["result"]["then"]["verdict"], "deny", "{answer}");
 }
 
-// covers: L10b
 #[test]
 fn replay_makes_the_input_of_a_lines_fields_and_guesses_none() {
     let served = Served::start();
@@ -519,7 +510,6 @@ fn replay_of_what_was_never_decided_is_refused() {
     assert!(error_text(&output).contains("remedy"), "{}", error_text(&output));
 }
 
-// covers: B7e
 #[test]
 fn the_node_is_not_ready_without_a_policy_or_an_audit_log() {
     let served = Served::start();

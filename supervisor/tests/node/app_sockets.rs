@@ -138,7 +138,6 @@ fn echo(mut link: Link, _: &App) {
     }
 }
 
-// covers: UDS-U3, UDS-U4, UDS-U5, UDS-U7, UDS-U19, UDS-U20
 #[test]
 fn every_port_leads_to_the_one_socket_whatever_is_spoken_on_it() {
     let node = start(ANYWHERE);
@@ -181,7 +180,6 @@ fn every_port_leads_to_the_one_socket_whatever_is_spoken_on_it() {
     node.audited(1, |line| is(line, &[("workload", "u"), ("kind", "close"), ("rule", "outside-to-u-raw")]));
 }
 
-// covers: UDS-U7
 #[test]
 fn whoever_looks_at_an_app_that_is_not_reached_reads_why_and_what_to_do() {
     let node = start(ANYWHERE);
@@ -197,7 +195,6 @@ fn whoever_looks_at_an_app_that_is_not_reached_reads_why_and_what_to_do() {
     assert!(explained["remedy"].as_str().is_some_and(|text| text.contains("; remove it")), "{explained}");
 }
 
-// covers: UDS-U6
 #[test]
 fn an_app_is_asked_for_its_health_as_localhost() {
     let node = start(ANYWHERE);
@@ -218,7 +215,6 @@ fn an_app_is_asked_for_its_health_as_localhost() {
     node.wait_serving(&["u"]);
 }
 
-// covers: F1g
 #[test]
 fn an_app_of_which_one_port_is_sick_is_called_on_the_others_after_a_start() {
     let node = start(ANYWHERE);
@@ -230,7 +226,6 @@ fn an_app_of_which_one_port_is_sick_is_called_on_the_others_after_a_start() {
     assert_eq!(get(&node), 200);
 }
 
-// covers: UDS-U14, UDS-U15
 #[test]
 fn another_socket_is_another_generation_and_touches_nobody_else() {
     let node = start(ANYWHERE);
@@ -255,7 +250,6 @@ fn another_socket_is_another_generation_and_touches_nobody_else() {
     assert_eq!(other.ask(order).status, 200);
 }
 
-// covers: UDS-U2, UDS-C25
 #[test]
 fn a_socket_that_cannot_be_had_is_refused_alone_and_says_what_to_do() {
     let without = start("");
@@ -295,7 +289,6 @@ fn a_socket_that_cannot_be_had_is_refused_alone_and_says_what_to_do() {
 const CARRIER: &str = "exec unshare -Urm -- sh -c 'mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfollow none /mnt && \
     mount --bind /mnt /srv && mount -o remount,bind,ro /srv && exec \"$@\"' sh \"$@\"";
 
-// covers: UDS-C29, UDS-R2
 #[test]
 fn the_carriers_folders_are_enough_and_need_not_be_writable() {
     if !nova_harness::unshared::inside_with(&the_carriers_folders_are_enough_and_need_not_be_writable, CARRIER) {

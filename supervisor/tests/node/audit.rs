@@ -26,7 +26,6 @@ fn each_once(lines: &[Value]) {
     }
 }
 
-// covers: A9a
 #[test]
 fn what_the_callers_did_is_what_the_log_says() {
     let node = Node::start();
@@ -71,7 +70,6 @@ fn what_the_callers_did_is_what_the_log_says() {
 /// An app or destination that answers with a head and a piece of 100 bytes, and then nothing.
 const BEGIN: &str = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegin";
 
-// covers: A9a
 #[test]
 fn a_caller_that_goes_in_the_middle_of_an_answer_leaves_one_record_that_says_so() {
     let node = Node::start();
@@ -106,7 +104,6 @@ fn a_caller_that_goes_in_the_middle_of_an_answer_leaves_one_record_that_says_so(
     each_once(&node.audit());
 }
 
-// covers: A9a
 #[test]
 fn a_caller_that_goes_before_the_answer_leaves_a_record_that_does_not_say_done() {
     let node = Node::start();
@@ -123,7 +120,6 @@ fn a_caller_that_goes_before_the_answer_leaves_a_record_that_does_not_say_done()
     until("nothing is left open", || node.open("x") == 0 && node.connections().is_empty());
 }
 
-// covers: A9a
 #[test]
 fn an_app_that_dies_in_the_middle_is_recorded_as_that() {
     let node = Node::start();
@@ -150,8 +146,6 @@ fn an_app_that_dies_in_the_middle_is_recorded_as_that() {
     each_once(&node.audit());
 }
 
-// covers: A9a
-// covers: R12
 #[test]
 fn nothing_is_missing_in_the_log_of_a_supervisor_that_was_stopped() {
     // Time enough for a busy machine to finish.
@@ -226,7 +220,6 @@ fn by_second<'a>(lines: impl IntoIterator<Item = &'a Value>) -> std::collections
 }
 
 /// A guest that keeps knocking with a wrong token: so many lines a second and a sum, exact; its neighbour's are all there.
-// covers: A9c, D17b
 #[test]
 fn denials_beyond_the_budget_of_an_endpoint_are_counted_exactly_and_no_other_endpoint_pays() {
     const FLOOD: u64 = 1000;
@@ -283,7 +276,6 @@ fn denied_at_once(node: &Node, count: usize, kind: u8, target: &str, says: &[u8]
     }
 }
 
-// covers: A9c, D17b
 #[test]
 fn a_guest_that_is_denied_on_a_connection_each_fills_no_disk_and_is_counted_exactly() {
     const EACH: usize = 120;
@@ -328,7 +320,6 @@ fn a_guest_that_is_denied_on_a_connection_each_fills_no_disk_and_is_counted_exac
 }
 
 /// Nothing holds up a presence connection, and it gives its turn under the rate back.
-// covers: A9c, D17b
 #[test]
 fn a_guest_that_says_without_end_that_it_is_there_fills_no_disk() {
     const MANY: usize = 120;
@@ -341,7 +332,6 @@ fn a_guest_that_says_without_end_that_it_is_there_fills_no_disk() {
 }
 
 /// Denied calls on one connection come no faster than their lines may be written; then none has to be counted.
-// covers: A9c, D17b
 #[test]
 fn who_is_denied_too_often_waits_and_its_neighbour_does_not() {
     /// Twelve seconds' worth: more than its neighbour needs on a busy machine.
@@ -387,7 +377,6 @@ fn flood_of_denials(node: &Node, stop: &AtomicBool) {
 
 /// The app acts on a head at once, as many do. What comes behind it is wrong each time, and its line does not say that nothing
 /// has happened, nor is it lost among denials.
-// covers: L8a
 #[test]
 fn what_an_app_has_acted_on_has_its_own_line_whatever_is_wrong_with_the_rest() {
     let node = Node::with(with_few_lines());
@@ -451,7 +440,6 @@ fn what_an_app_has_acted_on_has_its_own_line_whatever_is_wrong_with_the_rest() {
     until("there was a flood", || node.audit().iter().any(|line| line["kind"] == "summary"));
 }
 
-// covers: L8a
 #[test]
 fn a_call_that_never_reached_its_app_is_not_called_allowed() {
     let node = Node::with(Plan { workers: 1, ..Plan::default() });
@@ -482,7 +470,6 @@ fn bytes_by_second(node: &Node) -> std::collections::BTreeMap<String, usize> {
     seconds
 }
 
-// covers: L10a
 #[test]
 fn denials_with_long_paths_take_no_more_of_the_disk_than_others() {
     let node = Node::with(Plan { audit: "denials_per_second = 20", ..Plan::default() });
@@ -498,7 +485,6 @@ fn denials_with_long_paths_take_no_more_of_the_disk_than_others() {
     assert!(seconds.values().all(|bytes| *bytes < 20 * 512 + 2 * 9_000 + 2_000), "{seconds:?}");
 }
 
-// covers: L10a
 #[test]
 fn whose_allowed_calls_fill_the_disk_waits_and_nobody_else_does() {
     const BUDGET: usize = 2_000_000;
@@ -532,7 +518,6 @@ fn whose_allowed_calls_fill_the_disk_waits_and_nobody_else_does() {
     drop((busy, neighbour));
 }
 
-// covers: L10b
 #[test]
 fn every_decision_can_be_decided_again_from_a_line_that_says_nothing_twice() {
     let node = Node::start();
@@ -568,7 +553,6 @@ fn every_decision_can_be_decided_again_from_a_line_that_says_nothing_twice() {
     }
 }
 
-// covers: A9a
 #[test]
 fn an_end_with_lines_that_no_disk_took_is_no_success_and_says_how_many() {
     let full = |dir: &std::path::Path, _: &_| {

@@ -40,7 +40,6 @@ fn ready(node: &Node) -> Value {
     node.ask(&json!({"op": "ready"})).expect("an answer")
 }
 
-// covers: A9d
 #[test]
 fn a_log_that_is_moved_away_loses_no_line_and_goes_on_in_a_new_file() {
     let node = node();
@@ -63,7 +62,6 @@ fn a_log_that_is_moved_away_loses_no_line_and_goes_on_in_a_new_file() {
     until("every request has its line", || (0..20).all(|n| asked(n) == 1));
 }
 
-// covers: A9d
 #[test]
 fn nothing_is_allowed_while_a_removed_log_cannot_be_made_anew() {
     let node = node();
@@ -102,7 +100,6 @@ fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) 
     std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).expect("a link");
 }
 
-// covers: L10a
 #[test]
 fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls() {
     if !nova_harness::unshared::inside_with_loopback(
@@ -133,7 +130,6 @@ fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls()
     until("the node is ready", || ready(&node)["ready"] == true);
 }
 
-// covers: A9e
 #[test]
 fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
     let mut node = Node::start();

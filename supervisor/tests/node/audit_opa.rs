@@ -45,7 +45,6 @@ fn traffic(node: &Node) {
     node.audited(1, |line| is(line, &[("kind", "close")]));
 }
 
-// covers: B12a
 #[test]
 fn each_decision_is_one_event_with_the_answer_of_the_policy_and_no_secret() {
     let node = node();
@@ -90,7 +89,6 @@ fn each_decision_is_one_event_with_the_answer_of_the_policy_and_no_secret() {
 }
 
 /// A full disk under the copy stops nothing: the audit log is the record.
-// covers: B12b
 #[test]
 fn events_that_cannot_be_written_refuse_nothing_and_are_told() {
     let node = Node::with(Plan { audit: "opa_file = \"/dev/full\"", ..Plan::default() });
@@ -103,7 +101,6 @@ fn events_that_cannot_be_written_refuse_nothing_and_are_told() {
 }
 
 /// Names of our events and of those that real OPA writes about the same input, on the same bundle.
-// covers: B12c
 #[test]
 fn the_events_have_the_names_that_real_opa_writes() {
     let Some(program) = opa::program() else { return };

@@ -50,7 +50,6 @@ fn greet(mut stream: UnixStream) -> io::Result<()> {
     stream.read_exact(&mut [0])
 }
 
-// covers: D2c
 #[test]
 fn an_endpoint_waits_for_a_machine_that_boots_and_eats_nothing_of_its_app() {
     // Waits until service-a serves.
@@ -65,7 +64,6 @@ fn an_endpoint_waits_for_a_machine_that_boots_and_eats_nothing_of_its_app() {
     until("nothing is left open", || node.open("service-a") == 0);
 }
 
-// covers: F3j
 #[test]
 fn a_guest_that_never_called_is_warned_of_until_it_calls() {
     let node = Node::start();

@@ -125,7 +125,6 @@ const PLAIN: &str = "mesh.plain.test_8080.sock";
 const WORKLOAD: &str = "mesh.service-a.t.nova_8443.sock";
 const GRPC: &str = "mesh.grpc.test_50051.sock";
 
-// covers: UDS-U22
 #[test]
 fn an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called() {
     if !unshared::inside_with_mounts(&an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called) {
@@ -167,7 +166,6 @@ fn an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called() {
     until_within(3 * PATIENCE, "the sockets go with the endpoint", || !world.folder.join("mesh.sock").exists());
 }
 
-// covers: UDS-N3, UDS-U22
 #[test]
 fn two_supervisors_accept_on_one_socket_and_either_may_go() {
     if !unshared::inside_with_mounts(&two_supervisors_accept_on_one_socket_and_either_may_go) {
@@ -199,7 +197,6 @@ fn put_svids(dir: &Path, ca: &DevCa) {
     }
 }
 
-// covers: F3k
 #[test]
 fn who_cannot_serve_calls_of_an_app_leaves_them_to_who_can() {
     if !unshared::inside_with_mounts(&who_cannot_serve_calls_of_an_app_leaves_them_to_who_can) {
@@ -247,7 +244,6 @@ fn while_apps_call(world: &mut World, work: impl FnOnce(&mut Node)) {
     });
 }
 
-// covers: F3l
 #[test]
 fn who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon() {
     if !unshared::inside_with_mounts(&who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon) {
@@ -263,7 +259,6 @@ fn who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon() {
     });
 }
 
-// covers: F3l
 #[test]
 fn calls_of_apps_wait_while_the_only_instance_is_replaced() {
     if !unshared::inside_with_mounts(&calls_of_apps_wait_while_the_only_instance_is_replaced) {
@@ -278,7 +273,6 @@ fn calls_of_apps_wait_while_the_only_instance_is_replaced() {
     });
 }
 
-// covers: UDS-U22
 #[test]
 fn a_grpc_client_of_a_unix_target_works_as_it_is() {
     if !unshared::inside_with_mounts(&a_grpc_client_of_a_unix_target_works_as_it_is) {

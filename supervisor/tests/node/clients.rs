@@ -36,20 +36,17 @@ fn curl_on(port: u16, protocol: &'static str, can: &Abilities) {
     judge(way, &app, can, &curl::calls(&program, way));
 }
 
-// covers: C12b
 #[test]
 fn curl_calls_in_http_1_1() {
     curl_on(MTLS, "h1", &Abilities::default());
 }
 
-// covers: C12b
 #[test]
 fn curl_calls_in_http_2() {
     // One connection for all that one process does, however much at once.
     curl_on(EDGE, "h2", &Abilities { protocol: HTTP2, connections: Some(3), ..Abilities::default() });
 }
 
-// covers: C12b
 #[test]
 fn curl_calls_in_http_2_without_tls() {
     let Some(program) = installed("curl") else { return };
@@ -58,7 +55,6 @@ fn curl_calls_in_http_2_without_tls() {
     assert_eq!(app.seen().len(), 2);
 }
 
-// covers: C12c
 #[test]
 fn pythons_http_client_and_urllib_call_in_http_1_1() {
     let Some(python) = installed("python3") else { return };
@@ -72,14 +68,12 @@ fn pythons_http_client_and_urllib_call_in_http_1_1() {
     client(MTLS, "h1", &can, |_| script(&python, "python/client.py"));
 }
 
-// covers: C12d
 #[test]
 fn nodes_https_calls_in_http_1_1() {
     let Some(node) = installed("node") else { return };
     client(MTLS, "h1", &Abilities::default(), |_| script(&node, "node/client.mjs"));
 }
 
-// covers: C12d
 #[test]
 fn nodes_http2_calls() {
     let Some(node) = installed("node") else { return };
@@ -87,14 +81,12 @@ fn nodes_http2_calls() {
     client(EDGE, "h2", &can, |_| script(&node, "node/client.mjs"));
 }
 
-// covers: C12e
 #[test]
 fn gos_net_http_calls_in_http_1_1() {
     let Some(program) = go_clients() else { return };
     client(EDGE, "h1", &Abilities::default(), |_| go(&program, "http"));
 }
 
-// covers: C12e
 #[test]
 fn gos_net_http_calls_in_http_2() {
     let Some(program) = go_clients() else { return };
@@ -102,7 +94,6 @@ fn gos_net_http_calls_in_http_2() {
     client(MTLS, "h2", &can, |_| go(&program, "http"));
 }
 
-// covers: C12e
 #[test]
 fn gos_net_http_calls_in_http_2_without_tls() {
     let Some(program) = go_clients() else { return };
@@ -114,21 +105,18 @@ fn java_can(protocol: &'static str) -> Abilities {
     Abilities { protocol, tells_continue: false, tells_trailers: false, ..Abilities::default() }
 }
 
-// covers: C12f
 #[test]
 fn javas_http_client_calls_in_http_1_1() {
     let Some(java) = installed("java") else { return };
     client(MTLS, "h1", &java_can("HTTP/1.1"), |way| java_client(&java, way));
 }
 
-// covers: C12f
 #[test]
 fn javas_http_client_calls_in_http_2() {
     let Some(java) = installed("java") else { return };
     client(MTLS, "h2", &java_can(HTTP2), |way| java_client(&java, way));
 }
 
-// covers: C12f
 #[test]
 fn javas_http_client_asks_to_upgrade_to_h2c_and_goes_on_in_http_1_1() {
     let Some(java) = installed("java") else { return };

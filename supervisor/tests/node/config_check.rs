@@ -46,7 +46,6 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-// covers: A12
 #[test]
 fn check_reports_the_mistakes_of_both_files_and_changes_nothing() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -70,7 +69,6 @@ fn check_reports_the_mistakes_of_both_files_and_changes_nothing() {
     assert_eq!(names(dir.path()), before);
 }
 
-// covers: A12
 #[test]
 fn check_looks_at_the_endpoints_file_of_the_configuration() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -85,7 +83,6 @@ fn check_looks_at_the_endpoints_file_of_the_configuration() {
     assert_eq!((code, text.as_str()), (Some(0), "no mistakes\n"));
 }
 
-// covers: C1b
 #[test]
 fn check_finds_a_port_whose_certificate_the_configuration_does_not_have() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -104,7 +101,6 @@ fn check_finds_a_port_whose_certificate_the_configuration_does_not_have() {
     assert!(text.starts_with("[[certificates]]: cannot read") && text.lines().count() == 1, "{text}");
 }
 
-// covers: C1a
 #[test]
 fn check_refuses_what_a_port_says_of_tls_that_it_does_not_speak() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -127,7 +123,6 @@ fn check_refuses_what_a_port_says_of_tls_that_it_does_not_speak() {
     }
 }
 
-// covers: A12
 #[test]
 fn run_with_mistakes_starts_nothing_and_says_all_of_them() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -142,7 +137,6 @@ fn run_with_mistakes_starts_nothing_and_says_all_of_them() {
     assert_eq!(code, Some(2));
 }
 
-// covers: A12d
 #[test]
 fn check_finds_what_the_start_would_fail_on_and_both_say_it_once() {
     let with = |from: &str, to: &str| CONFIG.replace(from, to);
@@ -212,7 +206,6 @@ fn check_finds_what_the_start_would_fail_on_and_both_say_it_once() {
     }
 }
 
-// covers: A12d
 #[test]
 fn check_looks_at_folders_as_the_user_that_the_supervisor_becomes() {
     if !nix::unistd::geteuid().is_root() {
@@ -229,7 +222,6 @@ fn check_looks_at_folders_as_the_user_that_the_supervisor_becomes() {
     assert_eq!(run(&["check", "--config", "supervisor.toml"], dir.path()), (Some(0), "no mistakes\n".to_owned()));
 }
 
-// covers: L18a
 #[test]
 fn check_names_every_endpoint_that_would_not_serve_and_the_start_goes_on_with_the_others() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -285,7 +277,6 @@ fn check_names_every_endpoint_that_would_not_serve_and_the_start_goes_on_with_th
     assert!(code == Some(2) && text.contains("is not in this node's trust domain prod.test"), "{text}");
 }
 
-// covers: L18a
 #[test]
 fn check_says_what_the_start_would_refuse_of_its_network_namespace() {
     let dir = tempfile::tempdir().expect("a temporary folder");

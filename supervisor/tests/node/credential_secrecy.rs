@@ -23,7 +23,6 @@ fn search(what: &str, text: &str) {
     }
 }
 
-// covers: D9i, D17m
 #[test]
 fn no_secret_is_in_a_log_a_record_or_an_answer_with_everything_turned_on() {
     let node = Node::with(Plan { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
@@ -113,7 +112,6 @@ fn echo(request: &str) -> String {
     format!("HTTP/1.1 307 Temporary Redirect\r\nLocation: {target}\r\n{fields}Content-Length: 0\r\n\r\n")
 }
 
-// covers: D9o
 #[test]
 fn an_answer_whose_fields_say_the_secret_back_is_withheld_and_named() {
     let node = Node::with(plan());
@@ -136,7 +134,6 @@ fn an_answer_whose_fields_say_the_secret_back_is_withheld_and_named() {
     }
 }
 
-// covers: L12a
 #[test]
 fn an_answer_whose_reason_phrase_says_the_secret_back_is_withheld() {
     let node = Node::with(plan());
@@ -150,7 +147,6 @@ fn an_answer_whose_reason_phrase_says_the_secret_back_is_withheld() {
     node.audited_once(|line| requests(line) && is(line, &[("reason", "credential_echoed")]));
 }
 
-// covers: D9o
 #[test]
 fn an_answer_to_a_call_without_a_credential_may_say_what_it_wants() {
     let node = Node::with(plan());
@@ -159,7 +155,6 @@ fn an_answer_to_a_call_without_a_credential_may_say_what_it_wants() {
     assert_eq!((answer.status, answer.header("x-got-x-own").as_deref()), (307, Some(BEARER)), "{answer:?}");
 }
 
-// covers: D9o
 #[test]
 fn trailers_that_say_the_secret_back_break_the_answer_off() {
     let node = Node::with(plan());
@@ -203,7 +198,6 @@ fn unchunked(mut body: &str) -> String {
     text
 }
 
-// covers: L12a
 #[test]
 fn a_body_that_says_the_secret_back_breaks_off_before_it() {
     let node = Node::with(plan());
@@ -265,7 +259,6 @@ fn a_body_that_says_the_secret_back_breaks_off_before_it() {
     assert!(said.iter().all(|line| line["status"] == 200), "{said:#?}");
 }
 
-// covers: L12a
 #[test]
 fn a_long_answer_to_a_call_with_a_credential_arrives_as_it_is() {
     let node = Node::with(plan());

@@ -16,8 +16,6 @@ use crate::credentials_support::{
     rules, upstream,
 };
 
-// covers: D9a
-// covers: D9b
 #[test]
 fn each_form_puts_its_credential_in_its_place() {
     let node = Node::with(plan());
@@ -47,7 +45,6 @@ fn each_form_puts_its_credential_in_its_place() {
     assert!(BASIC.starts_with("robot:"));
 }
 
-// covers: D9a
 #[test]
 fn a_credential_goes_by_every_way_out_that_carries_requests() {
     let node = Node::with(plan());
@@ -74,7 +71,6 @@ fn a_credential_goes_by_every_way_out_that_carries_requests() {
     }
 }
 
-// covers: D9e, A12b
 #[test]
 fn placeholders_that_would_multiply_a_body_or_a_head_cost_no_memory_and_are_refused() {
     let with_a_long_value = |dir: &std::path::Path, ca: &nova_supervisor::identity::DevCa| {
@@ -114,7 +110,6 @@ fn placeholders_that_would_multiply_a_body_or_a_head_cost_no_memory_and_are_refu
     assert!(after < before + 64 * 1024, "{before} KiB before, {after} KiB at most");
 }
 
-// covers: D9c, D17i
 #[test]
 fn a_placeholder_that_goes_elsewhere_is_refused_with_the_text_of_every_denial_and_named_in_the_log() {
     let node = Node::with(plan());
@@ -152,7 +147,6 @@ fn a_placeholder_that_goes_elsewhere_is_refused_with_the_text_of_every_denial_an
     node.audited_once(|line| is(line, &[("dest_host", "filled.test"), ("reason", "no_grant")]));
 }
 
-// covers: D9k, D17i
 #[test]
 fn a_pod_that_does_not_list_the_credential_gets_the_text_of_no_grant() {
     let node = Node::with(plan_without("bearer"));
@@ -179,7 +173,6 @@ fn a_pod_that_does_not_list_the_credential_gets_the_text_of_no_grant() {
     assert!(is(&explained[0]["explanation"], &[("verdict", "allow"), ("credential", "bearer")]), "{explained}");
 }
 
-// covers: D9g
 #[test]
 fn a_changed_file_is_used_without_a_restart_and_on_connections_of_its_own() {
     let node = Node::with(plan());
@@ -208,7 +201,6 @@ fn a_changed_file_is_used_without_a_restart_and_on_connections_of_its_own() {
     assert!(seen.iter().all(|seen| !seen.contains("Evil")), "{seen:?}");
 }
 
-// covers: D9a
 #[test]
 fn nothing_is_sent_to_a_destination_that_does_not_prove_its_name() {
     let node = Node::with(plan());
@@ -220,7 +212,6 @@ fn nothing_is_sent_to_a_destination_that_does_not_prove_its_name() {
     assert!(wrong.seen().is_empty());
 }
 
-// covers: D9h
 #[test]
 fn redirects_are_passed_on_and_never_followed() {
     let node = Node::with(plan());
@@ -252,7 +243,6 @@ fn redirects_are_passed_on_and_never_followed() {
     node.audited(2, |line| is(line, &[("reason", "unsupported"), ("dest_host", "bearer.test")]));
 }
 
-// covers: D9e
 #[test]
 fn a_declared_body_is_filled_within_its_bound_and_any_other_is_watched() {
     let node = Node::with(plan());
@@ -305,7 +295,6 @@ fn answered(link: &mut Link) -> bool {
     said
 }
 
-// covers: D9e
 #[test]
 fn a_request_waits_for_the_place_of_its_body_no_longer_than_for_the_body() {
     // Long enough for a test that is held up to go on in time with those who have a place.
@@ -346,7 +335,6 @@ fn a_request_waits_for_the_place_of_its_body_no_longer_than_for_the_body() {
     assert_eq!(upstream.seen().len(), 16);
 }
 
-// covers: D9a
 #[test]
 fn a_bundle_that_takes_the_credential_away_ends_what_is_under_way_with_it() {
     let node = Node::with(plan());
@@ -366,7 +354,6 @@ fn a_bundle_that_takes_the_credential_away_ends_what_is_under_way_with_it() {
     node.audited_once(|line| is(line, &[("credential", "bearer"), ("close", "policy_revoked")]));
 }
 
-// covers: D9c, D9l
 #[test]
 fn a_websocket_gets_no_credential_and_takes_no_placeholder_with_it() {
     let sockets = "- {id: sockets, tenant: t, from: {workload: x}, to: {external: echo.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}, http: {methods: [GET], paths: [/chat]}, upgrade: [websocket]}\n";
@@ -397,7 +384,6 @@ fn a_websocket_gets_no_credential_and_takes_no_placeholder_with_it() {
     assert_eq!(header(&echo.seen()[0], "upgrade").as_deref(), Some("websocket"));
 }
 
-// covers: D9d
 #[test]
 fn a_call_whose_grant_ended_while_its_body_was_read_does_not_go() {
     let node = Node::with(plan());
@@ -431,7 +417,6 @@ fn listener(node: &Node, name: &str) -> (Upstream, Arc<Mutex<Vec<u8>>>) {
     (upstream, heard)
 }
 
-// covers: D9n
 #[test]
 fn a_placeholder_in_a_body_that_gets_no_such_credential_ends_the_call_before_its_name_has_gone() {
     let node = Node::with(plan());
@@ -467,7 +452,6 @@ fn a_placeholder_in_a_body_that_gets_no_such_credential_ends_the_call_before_its
     }
 }
 
-// covers: D9n
 #[test]
 fn bodies_of_a_pod_that_has_no_credential_with_a_placeholder_are_not_looked_at() {
     let node = Node::with(plan_without("filled"));

@@ -27,7 +27,6 @@ fn expected(request: &str, payload: &str, service: &str, path: &str, query: &str
     format!("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/{scope}, SignedHeaders={signed}, Signature={}", hex::encode(key))
 }
 
-// covers: D9d
 #[test]
 fn s3_gets_uploads_as_they_come_with_a_signature_over_the_head() {
     let node = Node::with(plan());
@@ -50,7 +49,6 @@ fn s3_gets_uploads_as_they_come_with_a_signature_over_the_head() {
     assert_eq!(authorization, expected(&trimmed, "UNSIGNED-PAYLOAD", "s3", "/v1/a%20b", "b=%2F&x=1"));
 }
 
-// covers: D9d
 #[test]
 fn other_services_get_a_signature_over_the_whole_body_which_is_read_within_its_bound() {
     let node = Node::with(plan());

@@ -58,8 +58,6 @@ fn host(node: &Node, name: &str, value: &'static str) -> (Upstream, Arc<Mutex<Ve
     (upstream, seen)
 }
 
-// covers: D9m, D17e
-// covers: D9i
 #[test]
 fn over_http2_no_value_is_ever_indexed_or_logged() {
     let node = Node::with(Plan { log: "trace", ..plan() });
@@ -94,7 +92,6 @@ fn over_http2_no_value_is_ever_indexed_or_logged() {
     }
 }
 
-// covers: D9m
 #[test]
 fn an_app_that_speaks_http2_gets_the_same_and_each_stream_is_refused_on_its_own() {
     let node = Node::with(plan());
@@ -133,7 +130,6 @@ fn an_app_that_speaks_http2_gets_the_same_and_each_stream_is_refused_on_its_own(
     assert_eq!(lines.iter().filter(|line| line["verdict"] == "error").count(), 1, "{lines:#?}");
 }
 
-// covers: D9m
 #[test]
 fn a_body_that_is_filled_arrives_whole_over_http2() {
     let node = Node::with(plan());
@@ -145,7 +141,6 @@ fn a_body_that_is_filled_arrives_whole_over_http2() {
     assert!(seen.lock().expect("no panic")[0].body == want);
 }
 
-// covers: D9n
 #[test]
 fn over_http2_a_placeholder_in_a_body_that_gets_none_ends_its_stream_and_no_other() {
     let node = Node::with(plan());

@@ -25,7 +25,6 @@ fn token_of(node: &Node, host: &Upstream, pod: &str) -> Option<String> {
     if status == 200 { field()?.strip_prefix("Bearer ").map(str::to_owned) } else { None }
 }
 
-// covers: E8a, E8d
 #[test]
 fn each_workload_gets_its_own_value_and_a_new_one_with_the_next_request() {
     let Some(vault) = Vault::start() else { return };
@@ -58,7 +57,6 @@ fn each_workload_gets_its_own_value_and_a_new_one_with_the_next_request() {
     assert_eq!(asked("service-a/bearer"), 0, "no endpoint lists it");
 }
 
-// covers: E8b
 #[test]
 fn a_store_that_is_away_leaves_the_last_value_for_max_stale_and_then_a_reason() {
     let Some(mut vault) = Vault::start() else { return };
@@ -84,7 +82,6 @@ fn a_store_that_is_away_leaves_the_last_value_for_max_stale_and_then_a_reason() 
     until("nobody is warned", || !node.warnings().contains("no answer of the store"));
 }
 
-// covers: E8a
 #[test]
 fn a_path_that_is_not_there_or_not_for_the_node_is_named() {
     let Some(vault) = Vault::start() else { return };
@@ -112,7 +109,6 @@ fn a_path_that_is_not_there_or_not_for_the_node_is_named() {
     assert!(!format!("{}{}", node.warnings(), node.log()).contains("hunter2"));
 }
 
-// covers: E8a
 #[test]
 fn a_secret_without_end_keeps_no_other_workload_from_its_own() {
     let Some(vault) = Vault::start() else { return };
@@ -126,7 +122,6 @@ fn a_secret_without_end_keeps_no_other_workload_from_its_own() {
     assert_eq!(token_of(&node, &host, B), None);
 }
 
-// covers: E8c
 #[test]
 fn a_token_from_a_file_is_renewed_and_another_one_is_taken_without_a_restart() {
     let Some(vault) = Vault::start() else { return };

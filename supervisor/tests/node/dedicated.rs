@@ -69,7 +69,6 @@ fn readable(line: &str) -> Option<(u64, u64)> {
     Some((u64::from_str_radix(from, 16).ok()?, u64::from_str_radix(to, 16).ok()?))
 }
 
-// covers: E7a, E7c
 #[test]
 fn the_key_of_a_dedicated_workload_is_in_the_memory_of_its_own_supervisor_and_not_in_that_of_the_shared_one() {
     if !nix::unistd::geteuid().is_root() {

@@ -72,7 +72,6 @@ fn after_boot(script: &str) -> Option<String> {
     Some(String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8"))
 }
 
-// covers: F4f
 #[test]
 fn the_network_of_the_supervisors_lets_them_ping_and_never_forwards() {
     let script = "make_network; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
@@ -82,7 +81,6 @@ fn the_network_of_the_supervisors_lets_them_ping_and_never_forwards() {
     assert!(said.starts_with("0\n990\t990\n") && said.contains(" lo: "), "{said}");
 }
 
-// covers: F4d, F4f
 #[test]
 fn a_new_program_reads_the_configuration_as_the_user_of_the_instances() {
     let upgrade =

@@ -48,7 +48,6 @@ fn ask_and_get_half(link: &mut Link, request: &str) {
     assert_eq!(&half, b"first");
 }
 
-// covers: C2b
 #[test]
 fn tunnels_and_answers_of_a_workload_end_when_its_ca_is_trusted_no_more() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];

@@ -16,7 +16,6 @@ const PLAIN: u16 = 8080;
 /// Time to finish for what a busy machine holds up.
 const LONG: u64 = 16_000;
 
-// covers: R12
 #[test]
 fn a_slow_answer_finishes_whole_while_the_endpoint_drains_and_new_callers_find_nobody() {
     let node = Node::with(Plan::default().edit_endpoint("service-a", json!({"drain_timeout_ms": LONG})));
@@ -82,8 +81,6 @@ fn plain(node: &Node) -> std::net::TcpStream {
     nova_harness::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).expect("connected")
 }
 
-// covers: C11b
-// covers: C9b
 #[test]
 fn callers_who_wait_for_their_turn_when_the_drain_begins_are_served() {
     let node = Node::with(at_a_rate(2));
@@ -116,7 +113,6 @@ fn callers_who_wait_for_their_turn_when_the_drain_begins_are_served() {
     assert!(!node.log().contains("drain_timeout"), "{}", node.log());
 }
 
-// covers: R12
 #[test]
 fn idle_connections_of_the_guest_do_not_hold_up_its_drain() {
     let node = Node::with(patient());
@@ -139,7 +135,6 @@ fn idle_connections_of_the_guest_do_not_hold_up_its_drain() {
     assert!(is(&tunnel, &[("verdict", "allow"), ("close", "draining")]), "{tunnel}");
 }
 
-// covers: R12
 #[test]
 fn what_outlasts_the_drain_is_cut_and_recorded() {
     let node = Node::start();
@@ -163,7 +158,6 @@ fn what_outlasts_the_drain_is_cut_and_recorded() {
     until("nothing is listed", || node.connections().is_empty());
 }
 
-// covers: C11b
 #[test]
 fn an_answer_that_ends_three_seconds_after_the_drain_began_arrives_whole_and_says_close() {
     let node = Node::with(patient());
@@ -227,7 +221,6 @@ fn idle_connection_ends_with_its_endpoint() -> bool {
     took < Duration::from_secs(3)
 }
 
-// covers: C11b
 #[test]
 fn idle_connections_into_a_draining_guest_are_closed_at_once() {
     // A busy machine may need as long for once.
@@ -238,7 +231,6 @@ fn resets(tcp: &std::net::TcpStream) {
     socket2::SockRef::from(tcp).set_linger(Some(Duration::ZERO)).expect("set");
 }
 
-// covers: C11e
 #[test]
 fn a_reset_is_carried_as_a_reset_and_an_end_as_an_end_both_ways() {
     // Links that carry records can say both; on a plain one a reset is an end.
@@ -294,7 +286,6 @@ fn patient() -> Plan {
     Plan::default().edit_endpoint("*", json!({"drain_timeout_ms": 3_600_000}))
 }
 
-// covers: L16a
 #[test]
 fn a_guest_whose_endpoint_is_removed_reaches_nobody_from_then_on() {
     let node = Node::with(patient());
@@ -349,7 +340,6 @@ fn a_guest_whose_endpoint_is_removed_reaches_nobody_from_then_on() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "the others go on");
 }
 
-// covers: L16a
 #[test]
 fn callers_of_an_endpoint_that_is_removed_are_cut_at_once() {
     let node = Node::with(patient());
@@ -377,7 +367,6 @@ fn callers_of_an_endpoint_that_is_removed_are_cut_at_once() {
     until("nobody listens", || nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
 }
 
-// covers: L16a
 #[test]
 fn a_drain_that_may_take_no_time_takes_none() {
     let plan = Plan::default().edit_endpoint("*", json!({"drain_timeout_ms": 0}));
@@ -473,8 +462,6 @@ fn goodbye(h2: &mut H2<Link>) -> u32 {
     }
 }
 
-// covers: R12
-// covers: D4b
 #[test]
 fn streams_of_an_app_to_the_outside_finish_whole_while_its_endpoint_drains_and_no_new_one_begins() {
     let node = Node::with(patient());
@@ -509,8 +496,6 @@ fn streams_of_an_app_to_the_outside_finish_whole_while_its_endpoint_drains_and_n
     assert!(!node.audit().iter().any(|line| line["path"] == "/v1/new"), "it never was a request");
 }
 
-// covers: R12
-// covers: D4b
 #[test]
 fn streams_of_an_app_that_outlast_the_drain_are_cut_at_its_end_and_recorded() {
     let node = Node::start();
@@ -568,14 +553,12 @@ fn last_requests_are_answered() -> bool {
     true
 }
 
-// covers: F4a
 #[test]
 fn a_kept_connection_takes_one_last_request_when_the_supervisor_stops_and_says_that_it_is_the_last() {
     // A busy machine may be too slow for once.
     assert!((0..5).any(|_| last_requests_are_answered()));
 }
 
-// covers: F4b
 #[test]
 fn the_socket_of_a_guest_stays_until_its_relay_can_have_learned_of_the_end() {
     let node = Node::start();
@@ -591,7 +574,6 @@ fn the_socket_of_a_guest_stays_until_its_relay_can_have_learned_of_the_end() {
     assert_eq!(node.wait_exit(), Some(0));
 }
 
-// covers: R12
 #[test]
 fn a_hangup_changes_nothing_and_a_quit_drains() {
     let node = Node::with(Plan { log: "info", ..Plan::default() });

@@ -9,7 +9,6 @@ use nova_harness::{A, HTTPS, Node, Plan, RULES, Upstream, X, is, read_answer, re
 use serde_json::json;
 use socket2::SockRef;
 
-// covers: C11f
 #[test]
 fn an_answer_that_breaks_http_in_its_body_is_the_servers_fault_and_no_closed_connection() {
     let node = Node::start();
@@ -28,7 +27,6 @@ fn an_answer_that_breaks_http_in_its_body_is_the_servers_fault_and_no_closed_con
     assert!(line["detail"].as_str().is_some_and(|detail| !detail.is_empty()), "{line}");
 }
 
-// covers: C11f
 #[test]
 fn an_answer_that_is_cut_in_its_body_is_a_closed_connection() {
     let node = Node::start();
@@ -43,7 +41,6 @@ fn an_answer_that_is_cut_in_its_body_is_a_closed_connection() {
     assert!(is(&line, &[("verdict", "error"), ("reason", "upstream_closed"), ("close", "upstream_closed")]), "{line}");
 }
 
-// covers: C11f
 #[test]
 fn the_line_of_a_guests_connection_says_how_it_ended() {
     let node = Node::start();
@@ -77,7 +74,6 @@ fn the_line_of_a_guests_connection_says_how_it_ended() {
     until("nothing is left open", || node.open("x") == 0);
 }
 
-// covers: C11c
 #[test]
 fn a_tunnel_in_which_nobody_speaks_is_closed() {
     let limits = json!({"limits": {"stream_idle_timeout_ms": 4_000, "bytes_per_second": 50_000}});
@@ -98,7 +94,6 @@ fn a_tunnel_in_which_nobody_speaks_is_closed() {
     assert!(is(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 300_000, "{close}");
 }
 
-// covers: C11j
 #[test]
 fn a_request_is_recorded_with_the_port_that_was_called_whatever_it_names() {
     let node = Node::start();
@@ -133,7 +128,6 @@ fn ends_as(node: &Node, path: &str, verdict: &str, close: &str) {
     assert!(is(&line, &[("close", close), ("verdict", verdict)]), "{line}");
 }
 
-// covers: C11i
 #[test]
 fn a_call_that_is_cut_before_its_answer_says_what_cut_it() {
     let node = Node::start();
@@ -176,7 +170,6 @@ fn a_call_that_is_cut_before_its_answer_says_what_cut_it() {
     ends_with(&node, "/v1/orders/h2-drained", "draining");
 }
 
-// covers: C11f
 #[test]
 fn a_caller_that_leaves_in_the_middle_of_its_upload_is_no_fault_of_the_app() {
     let node = Node::start();
@@ -207,7 +200,6 @@ fn a_caller_that_leaves_in_the_middle_of_its_upload_is_no_fault_of_the_app() {
     }
 }
 
-// covers: C11f
 #[test]
 fn a_stream_that_is_cut_at_once_is_told_from_one_that_is_malformed() {
     let node = Node::start();
@@ -234,7 +226,6 @@ fn a_stream_that_is_cut_at_once_is_told_from_one_that_is_malformed() {
     }
 }
 
-// covers: C11f
 #[test]
 fn a_stream_that_is_refused_before_it_is_a_request_is_recorded_as_well() {
     let node = Node::start();
@@ -264,7 +255,6 @@ fn a_stream_that_is_refused_before_it_is_a_request_is_recorded_as_well() {
     node.audited(faults.len() + 1, |line| is(line, &[("kind", "request"), ("direction", "ingress")]));
 }
 
-// covers: C11f
 #[test]
 fn a_stream_of_another_length_than_announced_is_its_callers_fault() {
     let node = Node::start();
@@ -293,7 +283,6 @@ fn lines_of_each(node: &Node, direction: &str) {
     assert!(served.iter().all(|line| is(line, &[("rule", "x-to-a")])), "{served:#?}");
 }
 
-// covers: C11f
 #[test]
 fn a_request_of_http_1_whose_connection_ends_at_once_has_its_line() {
     let node = Node::start();
@@ -307,7 +296,6 @@ fn a_request_of_http_1_whose_connection_ends_at_once_has_its_line() {
     lines_of_each(&node, "ingress");
 }
 
-// covers: C11f
 #[test]
 fn a_request_of_http_2_whose_connection_ends_at_once_has_its_line() {
     let node = Node::start();
@@ -321,7 +309,6 @@ fn a_request_of_http_2_whose_connection_ends_at_once_has_its_line() {
     lines_of_each(&node, "ingress");
 }
 
-// covers: C11f
 #[test]
 fn a_call_of_a_guest_whose_connection_ends_at_once_has_its_line() {
     let node = Node::start();
@@ -335,7 +322,6 @@ fn a_call_of_a_guest_whose_connection_ends_at_once_has_its_line() {
     lines_of_each(&node, "egress");
 }
 
-// covers: C11f
 #[test]
 fn a_head_that_the_library_refuses_or_cannot_read_has_its_line() {
     let node = Node::start();

@@ -24,7 +24,6 @@ fn program() -> Option<PathBuf> {
     found
 }
 
-// covers: C12a
 #[test]
 fn h2spec_finds_no_fault_that_is_not_explained() {
     let Some(h2spec) = program() else { return };

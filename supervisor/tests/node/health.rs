@@ -148,7 +148,6 @@ fn framed(message: &[u8]) -> Vec<u8> {
     [&[0], &length[..], message].concat()
 }
 
-// covers: C15a
 #[test]
 fn a_real_server_is_healthy_while_it_says_serving_and_only_then() {
     for half_close in [true, false] {
@@ -170,7 +169,6 @@ fn a_real_server_is_healthy_while_it_says_serving_and_only_then() {
     }
 }
 
-// covers: C15a
 #[test]
 fn what_is_no_answer_of_the_health_service_is_no_health() {
     let stand = Stand::new(true);
@@ -206,7 +204,6 @@ fn what_is_no_answer_of_the_health_service_is_no_health() {
     assert_eq!(stand.check(), Err(Reason::GuestRefused));
 }
 
-// covers: C15a
 #[test]
 fn an_app_that_takes_its_time_is_not_waited_for() {
     let stand = Stand::new(true);
@@ -259,7 +256,6 @@ fn keeps_it(mut link: Link) {
     link.wait_closed();
 }
 
-// covers: L17a
 #[test]
 fn an_app_is_well_by_its_status_line_whatever_it_does_behind_it() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n";
@@ -299,7 +295,6 @@ fn an_app_is_well_by_its_status_line_whatever_it_does_behind_it() {
     }
 }
 
-// covers: L17a
 #[test]
 fn a_status_that_comes_in_pieces_is_waited_for() {
     let stand = Stand::asked_by_http(true);
@@ -322,7 +317,6 @@ fn takes_local_header(link: &mut Link) -> bool {
     link.read_exact(&mut header).is_ok() && header == *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
 }
 
-// covers: L17b
 #[test]
 fn every_check_of_an_app_that_expects_a_proxy_header_begins_with_one() {
     for half_close in [true, false] {
@@ -360,7 +354,6 @@ fn asked(stream: &mut UnixStream) -> String {
     line
 }
 
-// covers: L19a
 #[test]
 fn a_guest_that_answers_late_finds_who_asked_still_there() {
     let stand = Stand::new(true);
@@ -380,7 +373,6 @@ fn a_guest_that_answers_late_finds_who_asked_still_there() {
     }
 }
 
-// covers: L19a
 #[test]
 fn a_guest_that_never_answers_is_asked_so_often_and_not_more_until_it_does() {
     let stand = Stand::new(true);

@@ -61,7 +61,6 @@ fn resident_kib(node: &Node) -> u64 {
     line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number")
 }
 
-// covers: A12b, D17a
 #[test]
 fn ten_thousand_connections_of_one_guest_leave_the_others_alone() {
     many_descriptors();
@@ -96,8 +95,6 @@ fn ten_thousand_connections_of_one_guest_leave_the_others_alone() {
     assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
 }
 
-// covers: A12b
-// covers: A9a
 #[test]
 fn a_flood_of_denied_requests_is_recorded_whole_and_blocks_nobody_elses() {
     let (node, plain) = node_and_plain(Plan { audit: "denials_per_second = 2000", ..Plan::default() });
@@ -138,7 +135,6 @@ fn a_flood_of_denied_requests_is_recorded_whole_and_blocks_nobody_elses() {
     settles(&node, before);
 }
 
-// covers: A12b, D17a
 #[test]
 fn a_hello_that_is_not_one_or_does_not_end_is_closed_in_seconds() {
     let (node, _plain) = node_and_plain(Plan::default());
@@ -169,7 +165,6 @@ fn a_hello_that_is_not_one_or_does_not_end_is_closed_in_seconds() {
     until("nothing is left open", || node.open("x") == 0);
 }
 
-// covers: A12b
 #[test]
 fn a_header_without_end_is_answered_431_and_one_that_stops_408() {
     let (node, _plain) = node_and_plain(Plan::default());
@@ -201,7 +196,6 @@ fn a_header_without_end_is_answered_431_and_one_that_stops_408() {
     until("nothing is left open", || node.open("x") == 0);
 }
 
-// covers: A12b
 #[test]
 fn a_stalled_reader_of_a_long_answer_costs_a_bounded_buffer() {
     for half_close in [true, false] {
@@ -242,7 +236,6 @@ fn a_stalled_reader_of_a_long_answer_costs_a_bounded_buffer() {
     }
 }
 
-// covers: A12b
 #[test]
 fn an_app_that_does_not_accept_is_given_up_and_its_neighbour_serves() {
     let node = Node::start();
@@ -283,7 +276,6 @@ fn an_app_that_does_not_accept_is_given_up_and_its_neighbour_serves() {
     until("descriptors come back", || node.descriptors() <= before + 8);
 }
 
-// covers: A12b
 #[test]
 fn records_that_are_none_end_their_connection_only() {
     let (node, plain) = node_and_plain(Plan { half_close: false, ..Plan::default() });
@@ -306,7 +298,6 @@ fn records_that_are_none_end_their_connection_only() {
     node.audited(12, |line| is(line, &[("kind", "connection"), ("workload", "x")]));
 }
 
-// covers: A12b, D17k
 #[test]
 fn a_destination_that_answers_without_end_before_its_answer_is_given_up() {
     let node = Node::start();
@@ -320,7 +311,6 @@ fn a_destination_that_answers_without_end_before_its_answer_is_given_up() {
     node.audited_once(|line| is(line, &[("reason", "upstream_malformed")]));
 }
 
-// covers: A12b
 #[test]
 fn callers_beyond_the_cap_are_refused_and_recorded_with_their_address() {
     let node = Node::with(Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})));
@@ -345,7 +335,6 @@ fn callers_beyond_the_cap_are_refused_and_recorded_with_their_address() {
     );
 }
 
-// covers: A12b
 #[test]
 fn silent_callers_are_let_go_after_the_deadline_of_a_handshake() {
     let node = Node::start();

@@ -65,7 +65,6 @@ fn slowed_by_flood(node: &Node, before: usize) -> Option<(Duration, Duration)> {
     (made <= 1000 || busy > (quiet * 2).max(quiet + Duration::from_millis(50))).then_some((quiet, busy))
 }
 
-// covers: A12b, C9d, C10b, D17a
 #[test]
 fn a_guest_that_connects_without_a_pause_takes_its_own_places_alone_and_slows_nobody() {
     many_descriptors();
@@ -79,7 +78,6 @@ fn a_guest_that_connects_without_a_pause_takes_its_own_places_alone_and_slows_no
     settles(&node, before);
 }
 
-// covers: A12b, C10b
 #[test]
 fn a_guest_that_reads_nothing_holds_no_descriptor_that_is_not_counted() {
     // On a framed link an end is a record, which has room or not.
@@ -146,7 +144,6 @@ fn retrying(node: &Node, came: &Shared<Vec<u8>>) -> Upstream {
     })
 }
 
-// covers: D17h, A7c
 #[test]
 fn a_second_hello_must_name_the_tunnels_host_as_the_first_one() {
     let node = Node::start();
@@ -187,7 +184,6 @@ fn a_second_hello_must_name_the_tunnels_host_as_the_first_one() {
     assert_eq!(tls.conn.handshake_kind(), Some(rustls::HandshakeKind::FullWithHelloRetryRequest));
 }
 
-// covers: UDS-N1
 #[test]
 fn a_link_in_the_place_of_a_guests_socket_brings_none_of_its_calls_to_another_guest() {
     let app = Upstream::http("127.0.0.1:0");

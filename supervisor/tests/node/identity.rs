@@ -10,8 +10,6 @@ use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, Issued};
 use serde_json::json;
 
-// covers: A3c
-// covers: R14
 #[test]
 fn a_guest_that_claims_to_be_another_workload_is_decided_as_itself() {
     let node = Node::start();
@@ -56,7 +54,6 @@ fn a_guest_that_claims_to_be_another_workload_is_decided_as_itself() {
     assert!(egress.iter().all(|line| line["workload"] == "x" && line["pod_uid"] == "pod-x"), "{egress:#?}");
 }
 
-// covers: A3a
 #[test]
 fn a_token_of_another_boot_or_guest_is_refused_and_recorded() {
     let node = Node::start();
@@ -76,7 +73,6 @@ fn a_token_of_another_boot_or_guest_is_refused_and_recorded() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
-// covers: A3a, UDS-N2
 #[test]
 fn another_uid_at_the_guests_socket_is_refused() {
     if !rustix::process::getuid().is_root() {
@@ -101,7 +97,6 @@ fn another_uid_at_the_guests_socket_is_refused() {
     node.audited_once(|line| is(line, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")]));
 }
 
-// covers: A3a
 #[test]
 fn a_lost_guest_is_suspended_and_its_next_generation_gets_a_socket_of_its_own() {
     let node = Node::start();
@@ -124,7 +119,6 @@ fn a_lost_guest_is_suspended_and_its_next_generation_gets_a_socket_of_its_own() 
     assert_eq!(answer.status, 200);
 }
 
-// covers: L19a
 #[test]
 fn a_lost_guest_whose_relay_is_back_serves_again_and_nobody_else_brings_it_back() {
     let node = Node::start();
@@ -148,7 +142,6 @@ fn a_lost_guest_whose_relay_is_back_serves_again_and_nobody_else_brings_it_back(
     assert_eq!(node.call(Some(&x), nova_harness::HTTPS).expect("connected").ask(ORDER).status, 200);
 }
 
-// covers: A3a
 #[test]
 fn a_muxer_that_ends_before_its_presence_is_there_is_a_lost_guest() {
     let node = Node::start();
@@ -166,7 +159,6 @@ fn a_muxer_that_ends_before_its_presence_is_there_is_a_lost_guest() {
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
-// covers: L18a
 #[test]
 fn endpoints_that_name_no_trust_domain_are_served_in_that_of_the_node() {
     let node = Node::with(svids::plan());
@@ -244,7 +236,6 @@ const SPOILT: [(&str, Spoil); 11] = [
     }),
 ];
 
-// covers: L15a, L15b
 #[test]
 fn a_pair_that_cannot_be_used_is_named_and_holds_up_no_other_and_no_new_ca() {
     let node = with_files();
@@ -280,7 +271,6 @@ fn a_pair_that_cannot_be_used_is_named_and_holds_up_no_other_and_no_new_ca() {
     assert!(!node.warnings().contains("b.t."), "{}", node.warnings());
 }
 
-// covers: L15b
 #[test]
 fn a_pair_that_comes_before_its_time_is_taken_when_that_has_come() {
     let node = with_files();
@@ -293,7 +283,6 @@ fn a_pair_that_comes_before_its_time_is_taken_when_that_has_come() {
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
-// covers: L15b
 #[test]
 fn an_endpoint_without_ports_says_that_its_svid_has_ended() {
     let node = Node::with(svids::plan());
@@ -308,7 +297,6 @@ fn an_endpoint_without_ports_says_that_its_svid_has_ended() {
     until("it serves again", || says("SERVING", ""));
 }
 
-// covers: L15a, L15b
 #[test]
 fn a_pair_that_cannot_be_used_at_the_start_is_named_and_the_others_serve() {
     let plan = svids::plan().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));

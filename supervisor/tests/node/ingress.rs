@@ -20,8 +20,6 @@ fn gets_nothing(node: &Node, who: Option<&Issued>) {
     }
 }
 
-// covers: A7b
-// covers: C2a
 #[test]
 fn callers_without_a_certificate_of_ours_get_no_byte_of_http() {
     let node = Node::start();
@@ -50,7 +48,6 @@ fn callers_without_a_certificate_of_ours_get_no_byte_of_http() {
     until("nothing is left open", || node.open("service-a") == 0 && node.connections().is_empty());
 }
 
-// covers: A7b
 #[test]
 fn a_caller_without_a_grant_is_closed_before_anything_is_parsed() {
     let node = Node::start();
@@ -64,8 +61,6 @@ fn a_caller_without_a_grant_is_closed_before_anything_is_parsed() {
     assert!(node.guest(A).app.seen().is_empty());
 }
 
-// covers: A7b
-// covers: A9a
 #[test]
 fn a_method_without_a_rule_is_answered_403_with_the_id_of_its_record() {
     let node = Node::start();
@@ -84,8 +79,6 @@ fn a_method_without_a_rule_is_answered_403_with_the_id_of_its_record() {
     assert_eq!(node.guest(A).app.seen().len(), 1);
 }
 
-// covers: A7d
-// covers: C7b
 #[test]
 fn the_app_sees_the_verified_caller_once_and_no_copy_of_it() {
     let node = Node::start();
@@ -113,7 +106,6 @@ fn the_app_sees_the_verified_caller_once_and_no_copy_of_it() {
     assert_eq!(lines.iter().filter(|line| line.starts_with("host:")).count(), 1, "{seen}");
 }
 
-// covers: A7d
 #[test]
 fn an_app_cannot_speak_as_the_supervisor() {
     let node = Node::start();
@@ -133,7 +125,6 @@ fn an_app_cannot_speak_as_the_supervisor() {
     );
 }
 
-// covers: A7a
 #[test]
 fn paths_that_two_parsers_read_in_two_ways_are_answered_400() {
     let node = Node::start();
@@ -159,7 +150,6 @@ fn paths_that_two_parsers_read_in_two_ways_are_answered_400() {
     assert!(node.guest(A).app.seen().is_empty(), "{:?}", node.guest(A).app.seen());
 }
 
-// covers: A7a
 #[test]
 fn bytes_that_are_not_one_message_are_answered_400_and_reach_nobody() {
     let node = Node::start();
@@ -197,7 +187,6 @@ fn bytes_that_are_not_one_message_are_answered_400_and_reach_nobody() {
     until("nothing is left open", || node.open("service-a") == 0);
 }
 
-// covers: A7a
 #[test]
 fn a_second_request_in_one_write_is_decided_on_its_own() {
     let node = Node::start();
@@ -208,7 +197,6 @@ fn a_second_request_in_one_write_is_decided_on_its_own() {
     assert!(seen.len() == 2 && seen.iter().all(|request| request.starts_with("GET ")), "{seen:?}");
 }
 
-// covers: A7a
 #[test]
 fn a_body_that_the_gate_refuses_is_the_callers_fault() {
     let node = Node::start();
@@ -230,7 +218,6 @@ fn a_body_that_the_gate_refuses_is_the_callers_fault() {
     node.audited_once(|line| is(line, &[("direction", "ingress"), ("kind", "connection")]));
 }
 
-// covers: A7b
 #[test]
 fn the_raw_port_is_open_to_its_range_only_and_keeps_half_close() {
     for half_close in [true, false] {
@@ -267,7 +254,6 @@ fn the_raw_port_is_open_to_its_range_only_and_keeps_half_close() {
     }
 }
 
-// covers: A7b
 #[test]
 fn an_answer_that_is_not_one_message_becomes_502_and_its_connection_is_not_used_again() {
     let node = Node::start();
@@ -300,7 +286,6 @@ fn an_answer_that_is_not_one_message_becomes_502_and_its_connection_is_not_used_
     }
 }
 
-// covers: A7b
 #[test]
 fn a_pooled_connection_with_bytes_too_many_is_never_used_again() {
     let node = Node::start();
@@ -327,7 +312,6 @@ fn a_pooled_connection_with_bytes_too_many_is_never_used_again() {
     assert_eq!(reused, 0, "a poisoned connection carried another request");
 }
 
-// covers: A7b, C14.28, L5g
 #[test]
 fn a_refusal_that_overtakes_its_request_ends_its_connection_and_says_so() {
     let node = Node::start();
@@ -364,7 +348,6 @@ fn a_refusal_that_overtakes_its_request_ends_its_connection_and_says_so() {
     assert_eq!((refused.status, refused.header("connection").as_deref()), (403, Some("close")));
 }
 
-// covers: L5g, L6a
 #[test]
 fn an_app_that_says_yes_before_the_end_of_an_upload_gets_all_of_it() {
     const LENGTH: usize = 2_000_000;
@@ -385,7 +368,6 @@ fn an_app_that_says_yes_before_the_end_of_an_upload_gets_all_of_it() {
     assert_eq!(node.guest(A).app.seen(), ["Ok(())"]);
 }
 
-// covers: A7b
 #[test]
 fn what_http_allows_passes_unchanged() {
     let node = Node::start();
@@ -427,7 +409,6 @@ fn what_http_allows_passes_unchanged() {
     assert!(lines.iter().all(|line| !line["path"].as_str().expect("a path").contains('?')));
 }
 
-// covers: A7b
 #[test]
 fn big_bodies_pass_both_ways_and_continue_is_asked_for() {
     for half_close in [true, false] {
@@ -460,7 +441,6 @@ fn big_bodies_pass_both_ways_and_continue_is_asked_for() {
     }
 }
 
-// covers: A7b
 #[test]
 fn an_offer_of_h2c_is_ignored_and_a_websocket_that_no_rule_grants_is_refused() {
     let node = Node::start();
@@ -480,7 +460,6 @@ fn an_offer_of_h2c_is_ignored_and_a_websocket_that_no_rule_grants_is_refused() {
     assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
 }
 
-// covers: A7b
 #[test]
 fn a_partner_is_let_in_under_its_own_name_and_a_wrapped_stream_keeps_its_end() {
     let node = Node::start();
@@ -509,7 +488,6 @@ fn a_partner_is_let_in_under_its_own_name_and_a_wrapped_stream_keeps_its_end() {
     assert!(!matches!(tls.read(&mut [0; 8]), Ok(1..)));
 }
 
-// covers: A7b
 #[test]
 fn a_connection_whose_request_was_overtaken_by_its_answer_is_not_reusable() {
     let mut exchange = Exchange::new(Limits::default());

@@ -20,7 +20,6 @@ use self::support::{answers, callers, ids, is_answered, through};
 /// Callers that come together. That all of them come to the same one of two instances has odds of one to 2^39.
 const MANY: usize = 40;
 
-// covers: F3c
 #[test]
 fn a_killed_instance_takes_its_own_callers_with_it_and_the_other_has_all_new_ones_at_once() {
     let node = Node::start();
@@ -38,7 +37,6 @@ fn a_killed_instance_takes_its_own_callers_with_it_and_the_other_has_all_new_one
     drop(new);
 }
 
-// covers: F3a, F3c
 #[test]
 fn an_app_calls_through_both_instances_and_notices_nothing_new_when_one_is_killed() {
     let node = Node::with(Plan { half_close: false, ..Plan::default() });
@@ -77,7 +75,6 @@ fn served_after(signals: &[Signal]) -> usize {
     calls.into_iter().map(|call| call.join().expect("no panic")).filter(|is_served| *is_served).count()
 }
 
-// covers: F3f
 #[test]
 fn callers_whom_a_killed_instance_never_accepted_come_to_the_other_one() {
     if !inside_with_loopback(&callers_whom_a_killed_instance_never_accepted_come_to_the_other_one) {
@@ -92,7 +89,6 @@ fn callers_whom_a_killed_instance_never_accepted_come_to_the_other_one() {
     assert!(served < MANY, "all of {served} were served without it");
 }
 
-// covers: F3f
 #[test]
 fn an_instance_that_is_told_to_stop_serves_those_who_wait_for_it() {
     assert_eq!(served_after(&[Signal::SIGTERM, Signal::SIGCONT]), MANY);
@@ -108,7 +104,6 @@ fn call_in_vain(node: &Node) {
     }
 }
 
-// covers: C9e, F3h
 #[test]
 fn a_cap_holds_for_both_instances_together_and_the_one_that_is_left_has_all_of_it() {
     let plan = || Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));

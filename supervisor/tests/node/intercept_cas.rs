@@ -27,7 +27,6 @@ fn is_served(node: &Node, pem: &str, name: &str) -> bool {
         .is_ok_and(|mut inside| ask(&mut inside, "GET", "/v1/a", &format!("{name}:{PORT}")).status == 200)
 }
 
-// covers: D6d
 #[test]
 fn a_guest_gets_its_ca_before_its_first_svid_and_its_calls_wait_for_that() {
     let (agent, _dir, identity) = crate::svids::agent();
@@ -50,7 +49,6 @@ fn a_guest_gets_its_ca_before_its_first_svid_and_its_calls_wait_for_that() {
     assert!(is_served(&node, &pem, LOOK));
 }
 
-// covers: D6j, L1b
 #[test]
 fn a_guest_with_too_many_handshakes_waits_for_its_own_and_another_one_is_served_meanwhile() {
     let of_b = json!({"id": "of-b", "from": {"workload": "b"}});
@@ -76,7 +74,6 @@ fn a_guest_with_too_many_handshakes_waits_for_its_own_and_another_one_is_served_
     assert!(node.audit().iter().all(|line| line["reason"] != "limit_connections"));
 }
 
-// covers: D6k
 #[test]
 fn the_next_ca_signs_when_the_guest_has_it_and_the_old_one_is_about_to_end() {
     let node = Node::with(with_lifetime("16s"));
@@ -103,7 +100,6 @@ fn the_next_ca_signs_when_the_guest_has_it_and_the_old_one_is_about_to_end() {
     assert!(is_served(&node, &later, LOOK));
 }
 
-// covers: D6k
 #[test]
 fn a_guest_that_cannot_install_the_next_ca_is_never_answered_with_it_and_the_operator_is_told() {
     let node = Node::with(with_lifetime("6s"));
@@ -122,7 +118,6 @@ fn a_guest_that_cannot_install_the_next_ca_is_never_answered_with_it_and_the_ope
     assert!(is(&line, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", LOOK)]), "{line}");
 }
 
-// covers: D6k
 #[test]
 fn a_name_that_a_later_bundle_adds_is_intercepted_once_the_guest_has_its_ca() {
     let node = Node::with(plan());
@@ -140,7 +135,6 @@ fn a_name_that_a_later_bundle_adds_is_intercepted_once_the_guest_has_its_ca() {
     assert!(is_served(&node, &first, LOOK), "names of before keep their CA");
 }
 
-// covers: D6m
 #[test]
 fn after_a_restart_of_the_supervisor_the_guest_gets_another_ca_and_what_trusts_the_old_one_is_named() {
     let mut node = Node::with(plan());
@@ -162,7 +156,6 @@ fn after_a_restart_of_the_supervisor_the_guest_gets_another_ca_and_what_trusts_t
     assert!(told.starts_with("unknown_ca: ") && told.contains("restart it if it read its store before"), "{told}");
 }
 
-// covers: D6m
 #[test]
 fn below_an_offline_root_a_restart_of_the_supervisor_is_not_noticed() {
     let mut node = Node::with(below_a_root());
@@ -174,7 +167,6 @@ fn below_an_offline_root_a_restart_of_the_supervisor_is_not_noticed() {
     assert_eq!(trust(&node, X).as_deref(), Some(root.as_str()));
 }
 
-// covers: D6l
 #[test]
 fn another_intermediate_signs_without_a_restart_and_a_broken_one_changes_nothing() {
     let node = Node::with(below_a_root());
@@ -201,7 +193,6 @@ fn another_intermediate_signs_without_a_restart_and_a_broken_one_changes_nothing
     assert!(!below(&root));
 }
 
-// covers: D6k
 #[test]
 fn a_guest_that_says_more_than_it_may_is_let_go_and_a_drain_ends_the_rest() {
     let node = Node::with(plan());

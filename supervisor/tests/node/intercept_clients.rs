@@ -56,7 +56,6 @@ impl Guest {
     }
 }
 
-// covers: D6i
 #[test]
 fn curl_calls_through_an_intercepted_tunnel() {
     let Some(curl) = installed("curl") else { return };
@@ -68,7 +67,6 @@ fn curl_calls_through_an_intercepted_tunnel() {
     });
 }
 
-// covers: D6i
 #[test]
 fn openssl_calls_through_an_intercepted_tunnel() {
     let Some(openssl) = installed("openssl") else { return };
@@ -84,14 +82,12 @@ fn openssl_calls_through_an_intercepted_tunnel() {
     }
 }
 
-// covers: D6i
 #[test]
 fn python_calls_through_an_intercepted_tunnel() {
     let Some(python) = installed("python3") else { return };
     Guest::start().judge(|| get(&python, "get.py"));
 }
 
-// covers: D1k, D6i
 #[test]
 fn libraries_of_python_call_through_an_intercepted_tunnel() {
     for library in ["requests", "httpx", "aiohttp"] {
@@ -100,14 +96,12 @@ fn libraries_of_python_call_through_an_intercepted_tunnel() {
     }
 }
 
-// covers: D6i
 #[test]
 fn node_calls_through_an_intercepted_tunnel() {
     let Some(node) = installed("node") else { return };
     Guest::start().judge(|| get(&node, "get.mjs"));
 }
 
-// covers: D6i
 #[test]
 fn go_calls_through_an_intercepted_tunnel() {
     let Some(go) = installed("go") else { return };
@@ -124,7 +118,6 @@ fn go_calls_through_an_intercepted_tunnel() {
     });
 }
 
-// covers: D6i
 #[test]
 fn java_calls_through_an_intercepted_tunnel() {
     let Some(java) = installed("java") else { return };
@@ -141,7 +134,6 @@ fn get(interpreter: &Path, file: &str) -> Command {
     command
 }
 
-// covers: D6k
 #[test]
 fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_time() {
     if installed("curl").is_none() || installed("openssl").is_none() {
@@ -174,7 +166,6 @@ fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_
     }
 }
 
-// covers: D6m
 #[test]
 fn after_the_supervisor_was_killed_what_starts_in_the_same_guest_is_served_again() {
     if installed("curl").is_none() || installed("openssl").is_none() {

@@ -31,7 +31,6 @@ fn stalled(node: &Node, from: u8) -> TcpStream {
     tcp
 }
 
-// covers: C9a, L1b
 #[test]
 fn callers_who_say_nothing_or_stop_half_way_hold_no_place_for_a_handshake_from_anybody() {
     let node = Node::with(limited("{max_handshakes: 2}"));
@@ -49,7 +48,6 @@ fn callers_who_say_nothing_or_stop_half_way_hold_no_place_for_a_handshake_from_a
     assert_eq!(node.call(Some(&x), HTTPS).expect("connected").ask(ORDER).status, 200);
 }
 
-// covers: C9a, L1b
 #[test]
 fn a_hundred_callers_share_one_place_for_handshakes_and_all_are_served() {
     let node = Node::with(limited("{max_handshakes: 1}"));
@@ -84,7 +82,6 @@ fn says(tcp: &mut TcpStream, word: &[u8]) {
     assert_eq!(answer, word);
 }
 
-// covers: C9b
 #[test]
 fn connections_above_the_rate_are_late_and_none_is_lost() {
     let node = Node::with(limited("{connections_per_second: 5}"));
@@ -104,7 +101,6 @@ fn connections_above_the_rate_are_late_and_none_is_lost() {
     assert_eq!(node.open("service-a"), 7);
 }
 
-// covers: C9b
 #[test]
 fn a_guests_connections_far_above_its_rate_are_refused() {
     let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
@@ -127,7 +123,6 @@ fn a_guests_connections_far_above_its_rate_are_refused() {
     drop((presence, links));
 }
 
-// covers: C9b, D17a
 #[test]
 fn a_guests_connections_are_counted_before_they_say_anything() {
     let limits = json!({"limits": {"max_connections": 40, "connections_per_second": 1}});
@@ -155,7 +150,6 @@ fn bulk(node: &Node, bytes: usize) -> Duration {
     began.elapsed()
 }
 
-// covers: C9b
 #[test]
 fn bytes_pass_both_ways_at_the_rate_that_all_connections_share() {
     let node = Node::with(limited("{bytes_per_second: 200000}"));
@@ -174,7 +168,6 @@ fn bytes_pass_both_ways_at_the_rate_that_all_connections_share() {
     assert!(late.len() < 5, "each way has the whole rate: {late:?}");
 }
 
-// covers: C9b
 #[test]
 fn bodies_pass_at_the_rate_and_whole() {
     let node = Node::with(limited("{bytes_per_second: 200000}"));
@@ -249,7 +242,6 @@ fn slowed_by_neighbour(node: &Node) -> Option<(Duration, Duration)> {
     (busy > most).then_some((quiet, busy))
 }
 
-// covers: C9d
 #[test]
 fn an_endpoint_at_each_of_its_limits_does_not_slow_another() {
     let rules = nova_harness::RULES.to_owned()
@@ -269,7 +261,6 @@ fn head(bytes: usize) -> String {
     bare.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(bytes - bare.len())))
 }
 
-// covers: C9c
 #[test]
 fn a_head_may_be_as_long_as_its_endpoint_says_and_not_a_byte_longer() {
     let node = Node::with(limited("{max_header_bytes: 2048}"));
@@ -284,8 +275,6 @@ fn a_head_may_be_as_long_as_its_endpoint_says_and_not_a_byte_longer() {
     assert!(node.audit().iter().all(|line| line["workload"] != "b" || line["reason"] != "malformed"));
 }
 
-// covers: C9c
-// covers: C11c
 #[test]
 fn heads_and_silence_take_no_longer_than_the_endpoint_says() {
     // Long enough for those who have something to say, on a busy machine too.
@@ -311,7 +300,6 @@ fn heads_and_silence_take_no_longer_than_the_endpoint_says() {
     until("nothing is left open", || node.open("service-a") == 0);
 }
 
-// covers: C9c
 #[test]
 fn bytes_that_go_on_keep_a_stream_open_past_its_idle_time() {
     let node = Node::with(limited("{stream_idle_timeout_ms: 4000}"));
@@ -325,7 +313,6 @@ fn bytes_that_go_on_keep_a_stream_open_past_its_idle_time() {
     says(&mut stream, b"still here");
 }
 
-// covers: C11d
 #[test]
 fn a_body_that_stands_still_is_answered_408_and_nothing_of_it_counts_as_the_apps_fault() {
     let node = Node::with(limited("{body_timeout_ms: 500}"));
@@ -338,7 +325,6 @@ fn a_body_that_stands_still_is_answered_408_and_nothing_of_it_counts_as_the_apps
     until("its place is free", || node.open("service-a") == 0);
 }
 
-// covers: C11d
 #[test]
 fn a_stream_of_http2_that_stands_still_is_answered_408_and_its_connection_goes_on() {
     let node = Node::with(limited("{body_timeout_ms: 500}"));
@@ -360,7 +346,6 @@ fn a_stream_of_http2_that_stands_still_is_answered_408_and_its_connection_goes_o
     assert_eq!(h2.ask(3, "GET", "/v1/orders/1").status(), 200);
 }
 
-// covers: C11d
 #[test]
 fn single_bytes_do_not_keep_a_body_alive() {
     let node = Node::with(limited("{body_timeout_ms: 3000}"));
@@ -382,7 +367,6 @@ fn single_bytes_do_not_keep_a_body_alive() {
     node.audited_once(|line| is(line, &[("reason", "body_timeout")]));
 }
 
-// covers: C11d
 #[test]
 fn an_answer_that_stands_still_is_cut_and_is_the_apps_fault() {
     let node = Node::with(limited("{answer_timeout_ms: 400}"));
@@ -403,7 +387,6 @@ fn an_answer_that_stands_still_is_cut_and_is_the_apps_fault() {
     );
 }
 
-// covers: C11a
 #[test]
 fn a_connection_at_its_lifetime_is_decided_again_and_stays_on_a_yes() {
     let node = Node::with(limited("{max_lifetime_ms: 200}"));
@@ -417,7 +400,6 @@ fn a_connection_at_its_lifetime_is_decided_again_and_stays_on_a_yes() {
     assert_eq!(tls.ask(ORDER).status, 200);
 }
 
-// covers: C11a
 #[test]
 fn connections_close_at_their_lifetime_where_the_endpoint_says_so_and_answers_finish_first() {
     let node = Node::with(limited("{max_lifetime_ms: 5000, close_at_max_lifetime: true}"));
@@ -444,7 +426,6 @@ fn connections_close_at_their_lifetime_where_the_endpoint_says_so_and_answers_fi
     node.audited(2, |line| is(line, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]));
 }
 
-// covers: C10b
 #[test]
 fn no_endpoint_takes_anothers_share_of_the_processes_connections() {
     // 256 files are 96 connections; of them 16 for each of three endpoints, and 48 for whoever comes first.

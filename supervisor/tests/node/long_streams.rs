@@ -53,7 +53,6 @@ fn tunnel(node: &Node) -> Link {
     link
 }
 
-// covers: A7c
 #[test]
 fn a_long_answer_arrives_byte_for_byte_while_the_app_still_speaks() {
     for half_close in [true, false] {
@@ -79,7 +78,6 @@ fn a_long_answer_arrives_byte_for_byte_while_the_app_still_speaks() {
     }
 }
 
-// covers: A7c
 #[test]
 fn a_long_answer_that_breaks_off_ends_in_a_reset() {
     for half_close in [true, false] {
@@ -101,7 +99,6 @@ fn a_long_answer_that_breaks_off_ends_in_a_reset() {
     }
 }
 
-// covers: A7c
 #[test]
 fn a_long_answer_that_nobody_reads_holds_up_no_other_tunnel() {
     let node = Node::start();
@@ -124,7 +121,6 @@ fn a_long_answer_that_nobody_reads_holds_up_no_other_tunnel() {
     assert_eq!(read_long(&mut unread.pop().expect("many")), LONG);
 }
 
-// covers: C11e
 #[test]
 fn a_long_answer_that_is_cut_holds_no_byte_that_nobody_sent() {
     let node = Node::with(Plan { half_close: false, ..Plan::default() });
@@ -160,7 +156,6 @@ fn a_long_answer_that_is_cut_holds_no_byte_that_nobody_sent() {
 /// As often as it takes to hit the moment in which the answer comes.
 const TRIES: usize = 20;
 
-// covers: C11k
 #[test]
 fn a_server_that_answers_a_long_upload_early_and_closes_is_heard() {
     const ANSWER: &[u8] = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n";
@@ -192,7 +187,6 @@ fn a_server_that_answers_a_long_upload_early_and_closes_is_heard() {
     }
 }
 
-// covers: C11k
 #[test]
 fn what_an_app_says_before_it_leaves_reaches_a_server_that_still_greets_it() {
     for half_close in [true, false] {

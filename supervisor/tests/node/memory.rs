@@ -206,7 +206,6 @@ impl Attacker {
     }
 }
 
-// covers: L9a
 #[test]
 fn the_process_outlives_whatever_a_caller_and_a_guest_make_it_hold() {
     let scene = Scene::start();
@@ -219,7 +218,6 @@ fn the_process_outlives_whatever_a_caller_and_a_guest_make_it_hold() {
     }
 }
 
-// covers: L9b
 #[test]
 fn who_holds_most_is_refused_and_nobody_else() {
     let scene = Scene::start();

@@ -16,7 +16,6 @@ fn metrics(node: &Node) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-// covers: S7a, S7b
 #[test]
 fn calls_are_counted_however_many_of_them_have_lines() {
     let node = Node::with(Plan { audit: "denials_per_second = 2", ..Plan::default() });

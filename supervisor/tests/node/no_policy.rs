@@ -20,8 +20,6 @@ fn request(node: &Node) -> u16 {
     read_answer(&mut link).expect("an answer").status
 }
 
-// covers: B7c
-// covers: B7e
 #[test]
 fn past_expiry_and_grace_new_calls_are_refused_and_open_ones_stay() {
     let node = Node::with(Plan { policy: "stale_grace = \"12s\"", ..Plan::default() });

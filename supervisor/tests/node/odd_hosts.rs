@@ -42,7 +42,6 @@ fn all_of(link: &mut Link) -> String {
     String::from_utf8(all).expect("text")
 }
 
-// covers: L2a
 #[test]
 fn an_answer_that_breaks_off_never_looks_whole_and_one_that_is_whole_always_does() {
     let node = Node::start();
@@ -72,7 +71,6 @@ fn an_answer_that_breaks_off_never_looks_whole_and_one_that_is_whole_always_does
     assert!(text.contains("half") && text.ends_with("0\r\n\r\n"), "{text}");
 }
 
-// covers: L5e
 #[test]
 fn a_101_that_nobody_asked_for_is_no_answer_in_http2_either() {
     let node = Node::start();
@@ -121,7 +119,6 @@ fn pour(mut h2: H2<TlsServer>) {
     }
 }
 
-// covers: L9a
 #[test]
 fn downloads_that_nobody_reads_hold_up_no_other_exchange_with_the_same_host() {
     let node = Node::start();
@@ -147,7 +144,6 @@ fn downloads_that_nobody_reads_hold_up_no_other_exchange_with_the_same_host() {
     drop(unread);
 }
 
-// covers: L9a
 #[test]
 fn an_upload_that_its_host_has_answered_unread_keeps_no_connection() {
     let node = Node::start();
@@ -166,7 +162,6 @@ fn an_upload_that_its_host_has_answered_unread_keeps_no_connection() {
     nova_harness::settles(&node, before);
 }
 
-// covers: L8a
 #[test]
 fn what_an_app_has_sent_before_it_left_stands_in_the_log() {
     let node = Node::start();

@@ -99,8 +99,6 @@ fn record(node: &Node, answer: &nova_harness::Answer) -> Value {
     node.audited_once(|line| is(line, &[("direction", "egress"), ("kind", "request"), ("decision_id", &id)]))
 }
 
-// covers: D11a
-// covers: D11e
 #[test]
 fn a_rule_with_a_parent_goes_through_it_by_name_with_its_login() {
     let node = Node::with(plan(""));
@@ -128,7 +126,6 @@ fn a_rule_with_a_parent_goes_through_it_by_name_with_its_login() {
     }
 }
 
-// covers: D11c
 #[test]
 fn what_a_parent_answers_is_a_failed_upstream_and_never_a_refusal_of_ours() {
     let node = Node::with(plan(""));
@@ -165,7 +162,6 @@ fn what_a_parent_answers_is_a_failed_upstream_and_never_a_refusal_of_ours() {
     assert_eq!(host.upstream.accepted(), 0);
 }
 
-// covers: D11c
 #[test]
 fn a_parent_that_says_nothing_is_given_up() {
     let node = Node::with(plan(""));
@@ -178,7 +174,6 @@ fn a_parent_that_says_nothing_is_given_up() {
     assert!(is(&record(&node, &answer), &[("reason", "upstream_timeout"), ("detail", "proxy_timeout")]));
 }
 
-// covers: D11d
 #[test]
 fn a_parent_on_the_loopback_is_not_dialled_outside_of_a_lab() {
     let node = Node::with(Plan { lab: false, ..plan("[egress]\nproxy = \"corp\"\n") });
@@ -188,8 +183,6 @@ fn a_parent_on_the_loopback_is_not_dialled_outside_of_a_lab() {
     assert!(is(&record(&node, &answer), &[("reason", "upstream_proxy"), ("detail", "proxy_forbidden_address")]));
 }
 
-// covers: D11b
-// covers: D11d
 #[test]
 fn names_go_to_the_nodes_parent_unresolved_and_literals_pass_the_guard() {
     let more = "[egress]\nproxy = \"corp\"\ndirect = [\"dep.test\"]\n";
@@ -231,7 +224,6 @@ fn names_go_to_the_nodes_parent_unresolved_and_literals_pass_the_guard() {
     assert!(parent.heads().last().is_some_and(|head| head.starts_with("CONNECT tcp.test:5432 ")));
 }
 
-// covers: D11f
 #[test]
 fn a_parent_in_tls_is_believed_by_its_own_ca_only() {
     let node = Node::with(Plan {
@@ -300,8 +292,6 @@ fn pump(mut near: StreamOwned<ServerConnection, TcpStream>, to: &str) {
     }
 }
 
-// covers: D11e
-// covers: D5f
 #[test]
 fn a_changed_login_is_used_from_the_next_call_on_and_an_exposed_one_is_not() {
     let node = Node::with(plan(""));
@@ -324,7 +314,6 @@ fn a_changed_login_is_used_from_the_next_call_on_and_an_exposed_one_is_not() {
     assert!(parent.heads().last().is_some_and(|head| head.contains("Basic dXNlcjpvdGhlcg==")));
 }
 
-// covers: D11a
 #[test]
 fn a_rule_with_a_parent_that_the_node_does_not_have_goes_nowhere() {
     // No proxy at all: the policy denies, for this supervisor cannot do what the rule needs.
@@ -366,7 +355,6 @@ fn tunnels(node: &Node) -> [(String, Link); 2] {
     [(head[9..12].to_owned(), connect), (reply[3].to_string(), socks)]
 }
 
-// covers: D11a, D5d
 #[test]
 fn tls_of_an_app_goes_through_a_rules_parent_untouched_by_connect_and_by_socks() {
     let through = "  - {id: through, tenant: t, from: {workload: x}, to: {external: tls.test, port: 9443, via: corp}, tls: passthrough}\n";
@@ -406,7 +394,6 @@ fn tls_of_an_app_goes_through_a_rules_parent_untouched_by_connect_and_by_socks()
     node.audited(2, |line| is(line, &[("dest_host", "tls.test"), ("reason", "upstream_proxy")]));
 }
 
-// covers: L14d
 #[test]
 fn names_below_a_wildcard_are_bounded_on_their_way_through_a_parent_as_well() {
     let wide = "  - {id: wide, tenant: t, from: {workload: x}, to: {external: '*.wide.test', port: 443, via: corp}}\n";

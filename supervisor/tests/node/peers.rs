@@ -31,7 +31,6 @@ fn with_grace(grace: &str) -> Node {
     Node::with(Plan { identity: format!("peer_grace = \"{grace}\"\n"), ..Plan::default() })
 }
 
-// covers: C2b
 #[test]
 fn a_stream_of_bytes_ends_when_its_callers_certificate_has_ended_and_the_grace_is_over() {
     let node = with_grace("1s");
@@ -55,7 +54,6 @@ fn a_stream_of_bytes_ends_when_its_callers_certificate_has_ended_and_the_grace_i
     });
 }
 
-// covers: C2b
 #[test]
 fn an_answer_on_its_way_is_finished_within_the_grace_and_then_the_connection_closes() {
     let node = with_grace("15s");
@@ -75,7 +73,6 @@ fn an_answer_on_its_way_is_finished_within_the_grace_and_then_the_connection_clo
     node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "allow"), ("close", "done")]));
 }
 
-// covers: C2b
 #[test]
 fn an_answer_that_does_not_end_is_cut_when_the_grace_is_over() {
     let node = with_grace("1s");
@@ -91,7 +88,6 @@ fn an_answer_that_does_not_end_is_cut_when_the_grace_is_over() {
     node.audited_once(|line| is(line, &[("kind", "request"), ("close", "peer_expired")]));
 }
 
-// covers: C2b
 #[test]
 fn http_2_is_told_to_go_away_when_its_callers_certificate_has_ended() {
     let node = with_grace("15s");
@@ -173,7 +169,6 @@ fn empty_list(dir: &Path, ca: &DevCa) {
     fs::write(dir.join("crls/own.crl"), crl(ca, &[], SystemTime::now() + HOUR)).expect("written");
 }
 
-// covers: C2d
 #[test]
 fn a_certificate_that_is_revoked_loses_its_connections_and_makes_no_new_ones() {
     let node = with_crls(empty_list, "");
@@ -198,7 +193,6 @@ fn a_certificate_that_is_revoked_loses_its_connections_and_makes_no_new_ones() {
     assert!(is(&line, &[("kind", "connection"), ("detail", "peer_revoked")]), "{line}");
 }
 
-// covers: C2i
 #[test]
 fn a_revoked_caller_is_cut_and_stays_out_whatever_it_sends_along() {
     let node = with_crls(empty_list, "");
@@ -223,7 +217,6 @@ fn a_revoked_caller_is_cut_and_stays_out_whatever_it_sends_along() {
     node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "peer_revoked")]));
 }
 
-// covers: C2d
 #[test]
 fn a_broken_list_changes_nothing_but_the_warning() {
     let node = with_crls(empty_list, "");
@@ -243,7 +236,6 @@ fn a_broken_list_changes_nothing_but_the_warning() {
     assert_eq!(node.call(Some(&node.svid("x")), HTTPS).expect("connected").ask(ORDER).status, 200);
 }
 
-// covers: C2d
 #[test]
 fn a_list_counts_until_a_newer_one_of_its_ca_is_there() {
     for is_removed in [true, false] {
@@ -271,7 +263,6 @@ fn a_list_counts_until_a_newer_one_of_its_ca_is_there() {
     }
 }
 
-// covers: C2d
 #[test]
 fn a_list_that_is_too_old_refuses_every_peer_of_its_ca() {
     let node = with_crls(empty_list, "crl_grace = \"1ms\"\n");
@@ -312,7 +303,6 @@ fn call_as(
     tls.answer()
 }
 
-// covers: C2c
 #[test]
 fn a_partner_without_spiffe_is_known_by_the_names_that_rules_ask_for_and_by_no_other() {
     let by_dns = json!({"from": {"uri": null, "dns": "*.partner.example"}});
@@ -344,7 +334,6 @@ fn a_partner_without_spiffe_is_known_by_the_names_that_rules_ask_for_and_by_no_o
     assert_eq!(nova_harness::input_of(&line)["peer_cn"], "gw-7", "{line}");
 }
 
-// covers: C2c
 #[test]
 fn a_partner_without_spiffe_is_nobody_where_no_rule_asks_for_names() {
     let node = Node::start();
@@ -352,7 +341,6 @@ fn a_partner_without_spiffe_is_nobody_where_no_rule_asks_for_names() {
     node.audited_once(|line| is(line, &[("reason", "peer_untrusted"), ("detail", "bad_san")]));
 }
 
-// covers: C2f
 #[test]
 fn a_federated_domains_bundle_is_followed_without_a_restart() {
     let fed = json!({
@@ -392,7 +380,6 @@ fn a_federated_domains_bundle_is_followed_without_a_restart() {
     assert!(is(&line, &[("peer", id), ("peer_ca", "fed")]), "{line}");
 }
 
-// covers: L15a
 #[test]
 fn a_broken_list_keeps_no_other_list_out() {
     let node = with_crls(

@@ -57,7 +57,6 @@ fn ping(line: &Value) -> bool {
     is(line, &[("direction", "egress"), ("kind", "request")]) && line["input"]["icmp"] == "echo"
 }
 
-// covers: D10c, D10d
 #[test]
 fn a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor() {
     if !inside(&a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor) {
@@ -88,7 +87,6 @@ fn a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor
     assert_eq!(hosts, [node.ip(80), node.ip(81)]);
 }
 
-// covers: D10c, D17j
 #[test]
 fn a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may() {
     if !inside(&a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may) {
@@ -113,7 +111,6 @@ fn a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may() {
     until("no more than that left", || wire.is_quiet());
 }
 
-// covers: D10c
 #[test]
 fn the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says() {
     if !inside(&the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says) {
@@ -132,7 +129,6 @@ fn the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says() {
     until("no more than that left", || wire.is_quiet());
 }
 
-// covers: D10c
 #[test]
 fn more_pings_than_a_rule_allows_in_a_second_are_refused() {
     if !inside(&more_pings_than_a_rule_allows_in_a_second_are_refused) {
@@ -160,7 +156,6 @@ fn more_pings_than_a_rule_allows_in_a_second_are_refused() {
     });
 }
 
-// covers: D10d, D17j
 #[test]
 fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
     if !inside(&an_answer_that_another_host_gives_or_with_other_bytes_is_none) {
@@ -194,7 +189,6 @@ fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
     assert_eq!(reply(&mut link), late);
 }
 
-// covers: D10d
 #[test]
 fn two_guests_that_use_the_same_identifiers_get_their_own_answers() {
     if !inside(&two_guests_that_use_the_same_identifiers_get_their_own_answers) {
@@ -222,7 +216,6 @@ fn two_guests_that_use_the_same_identifiers_get_their_own_answers() {
     assert!(b.read(&mut [0; LEN]).is_err(), "b got an answer to x");
 }
 
-// covers: D10f
 #[test]
 fn pings_on_their_way_are_bounded_for_each_endpoint() {
     if !inside(&pings_on_their_way_are_bounded_for_each_endpoint) {
@@ -251,7 +244,6 @@ fn pings_on_their_way_are_bounded_for_each_endpoint() {
     assert_eq!(reply(&mut b), asked);
 }
 
-// covers: D10c
 #[test]
 fn a_ping_ends_when_the_policy_takes_its_rule_back() {
     if !inside(&a_ping_ends_when_the_policy_takes_its_rule_back) {
@@ -283,7 +275,6 @@ fn a_ping_ends_when_the_policy_takes_its_rule_back() {
     });
 }
 
-// covers: D10c
 #[test]
 fn a_supervisor_that_may_not_ping_says_what_to_set() {
     if !inside(&a_supervisor_that_may_not_ping_says_what_to_set) {
@@ -295,7 +286,6 @@ fn a_supervisor_that_may_not_ping_says_what_to_set() {
     node.audited(1, |line| ping(line) && is(line, &[("verdict", "error"), ("reason", "ping_unavailable")]));
 }
 
-// covers: D10c
 #[test]
 fn an_operator_is_told_why_a_ping_is_granted_or_not() {
     if !inside(&an_operator_is_told_why_a_ping_is_granted_or_not) {
@@ -326,7 +316,6 @@ fn an_operator_is_told_why_a_ping_is_granted_or_not() {
     assert!(explain(82).contains("no_grant"), "{}", explain(82));
 }
 
-// covers: D10e
 #[test]
 fn anything_but_requests_ends_the_connection() {
     if !inside(&anything_but_requests_ends_the_connection) {

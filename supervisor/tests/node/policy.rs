@@ -21,8 +21,6 @@ fn endless(address: &str) -> Upstream {
     })
 }
 
-// covers: A5c
-// covers: R11
 #[test]
 fn a_revoked_grant_ends_what_is_open_under_it_and_nothing_else() {
     let node = Node::start();
@@ -89,7 +87,6 @@ fn a_revoked_grant_ends_what_is_open_under_it_and_nothing_else() {
     }
 }
 
-// covers: A5b
 #[test]
 fn a_broken_bundle_changes_nothing() {
     let node = Node::start();
@@ -125,7 +122,6 @@ fn a_broken_bundle_changes_nothing() {
     });
 }
 
-// covers: A5c
 #[test]
 fn a_grant_that_is_revoked_while_its_destination_is_dialled_opens_nothing() {
     let node = Node::start();
@@ -216,7 +212,6 @@ fn open_all(node: &Node) -> [Link; 3] {
     })
 }
 
-// covers: L11a
 #[test]
 fn what_is_open_ends_when_its_rule_leads_elsewhere_or_protects_it_otherwise() {
     let node = Node::start();
@@ -243,7 +238,6 @@ fn what_is_open_ends_when_its_rule_leads_elsewhere_or_protects_it_otherwise() {
     }
 }
 
-// covers: L11a
 #[test]
 fn what_is_open_stays_when_its_rule_only_grows_or_gets_another_name() {
     let node = Node::start();
@@ -298,7 +292,6 @@ rules:
     tls: none
 ";
 
-// covers: B10a
 #[test]
 fn a_miss_passes_in_audit_mode_only_where_every_rule_audits_and_never_as_bytes() {
     let node = Node::with(nova_harness::Plan { rules: AUDITED.to_owned(), ..nova_harness::Plan::default() });

@@ -57,7 +57,6 @@ fn serve(node: &Node) -> std::sync::mpsc::Sender<()> {
     go
 }
 
-// covers: R12b
 #[test]
 fn connections_to_a_port_that_is_taken_away_drain_and_the_others_stay() {
     let node = node(60_000);
@@ -85,7 +84,6 @@ fn connections_to_a_port_that_is_taken_away_drain_and_the_others_stay() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
-// covers: R12b
 #[test]
 fn a_stream_to_a_port_that_is_taken_away_is_cut_after_the_drain_timeout() {
     let node = node(1500);
@@ -102,7 +100,6 @@ fn a_stream_to_a_port_that_is_taken_away_is_cut_after_the_drain_timeout() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
-// covers: R12b
 #[test]
 fn plaintext_callers_do_not_stay_on_a_port_that_asks_for_certificates_now() {
     let node = node(60_000);
@@ -125,7 +122,6 @@ fn plaintext_callers_do_not_stay_on_a_port_that_asks_for_certificates_now() {
     until("nothing is open", || node.open("service-a") == 0);
 }
 
-// covers: A12e
 #[test]
 fn what_the_endpoints_file_asks_for_in_vain_is_shown_to_operators() {
     let node = node(8000);
@@ -148,7 +144,6 @@ fn what_the_endpoints_file_asks_for_in_vain_is_shown_to_operators() {
 }
 
 /// Clients of other protocols say a few bytes and wait for an answer. The time for a head is longer than any test waits.
-// covers: L21a
 #[test]
 fn who_speaks_another_protocol_to_a_port_of_http_is_told_at_once_and_the_log_says_what_it_was() {
     let node = Node::with(plan(8000).edit_endpoint("*", json!({"limits": {"header_timeout_ms": 600_000}})));
@@ -187,7 +182,6 @@ fn who_speaks_another_protocol_to_a_port_of_http_is_told_at_once_and_the_log_say
     }
 }
 
-// covers: L14a, L14b
 #[test]
 fn an_app_behind_a_trusted_proxy_sees_for_whom_that_calls_and_nobody_else_says_so() {
     let x = json!({"from": "spiffe://dev.invalid/t/t/w/x", "headers": ["x-real-ip", "x-corp-user"]});
@@ -217,7 +211,6 @@ fn an_app_behind_a_trusted_proxy_sees_for_whom_that_calls_and_nobody_else_says_s
     }
 }
 
-// covers: L11a
 #[test]
 fn calls_go_to_the_new_app_as_soon_as_a_port_leads_to_another_one() {
     let node = node(8000);

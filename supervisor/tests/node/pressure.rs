@@ -77,7 +77,6 @@ fn is_served(mut caller: TcpStream) -> bool {
     caller.write_all(b"hello").and_then(|()| caller.read_exact(&mut answer)).is_ok() && &answer == b"hello"
 }
 
-// covers: C10a
 #[test]
 fn without_descriptors_the_node_rests_says_so_and_serves_those_who_waited() {
     let node = Node::start();
@@ -110,7 +109,6 @@ fn without_descriptors_the_node_rests_says_so_and_serves_those_who_waited() {
     assert!((1..=4).contains(&said), "{said} times, and not at each try:\n{log}");
 }
 
-// covers: C10c
 #[test]
 fn a_caller_who_took_the_last_descriptor_is_not_cut_for_want_of_one_to_the_app() {
     let node = Node::start();
@@ -133,7 +131,6 @@ fn a_caller_who_took_the_last_descriptor_is_not_cut_for_want_of_one_to_the_app()
     assert!(is_served(caller), "the lack was over in a moment");
 }
 
-// covers: C10a
 #[test]
 fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same() {
     let node = Node::start();
@@ -146,8 +143,6 @@ fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same(
     assert!(node.log().contains("the operator's socket cannot accept a client"), "the limit was reached");
 }
 
-// covers: A12
-// covers: C10a
 #[test]
 fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterwards() {
     let node = Node::start();
@@ -164,7 +159,6 @@ fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterward
     );
 }
 
-// covers: C10b
 #[test]
 fn the_streams_of_one_caller_take_no_more_than_their_endpoints_share() {
     // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
@@ -210,7 +204,6 @@ fn is_answered(node: &Node) -> bool {
     nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_ok_and(is_served)
 }
 
-// covers: A9a
 #[test]
 fn a_log_that_may_not_grow_refuses_calls_and_ends_nothing() {
     let node = Node::start();
@@ -238,7 +231,6 @@ pub(crate) fn resident(node: &Node) -> u64 {
     line.trim().trim_end_matches(" kB").parse().expect("a number")
 }
 
-// covers: C10
 #[test]
 fn memory_of_answers_that_nobody_reads_is_given_back_with_their_connections() {
     const MIB: u64 = 1024;

@@ -5,7 +5,6 @@ use std::os::unix::net::UnixDatagram;
 use nova_harness::{A, HTTPS, Node, PATIENCE, Plan, until};
 use serde_json::json;
 
-// covers: S11a
 #[test]
 fn a_second_start_by_mistake_changes_nothing_of_the_first() {
     let identity = "source = \"dev\"\nbundle_out = \"ca.pem\"\n".to_owned();
@@ -19,7 +18,6 @@ fn a_second_start_by_mistake_changes_nothing_of_the_first() {
     assert_eq!(ca(), before, "callers go on trusting the first");
 }
 
-// covers: S11a
 #[test]
 fn a_supervisor_that_was_told_to_stop_is_not_ready() {
     let node = Node::with(Plan::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 60_000})));
@@ -39,7 +37,6 @@ fn a_supervisor_that_was_told_to_stop_is_not_ready() {
     assert!(ready()["checks"].to_string().contains("told to stop"), "{}", ready());
 }
 
-// covers: F3o
 #[test]
 fn the_service_manager_gets_one_sign_of_life_after_the_other() {
     let env = vec![("NOTIFY_SOCKET", "DIR/notify.sock"), ("WATCHDOG_USEC", "400000")];

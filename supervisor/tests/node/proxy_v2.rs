@@ -50,7 +50,6 @@ fn what_an_mtls_caller_sends(x: &Issued) -> Vec<u8> {
     [tlv(0x02, b"service-a.t.nova"), tlv(0x20, &ssl), tlv(0xE7, b"spiffe://dev.invalid/t/t/w/x")].concat()
 }
 
-// covers: C7a
 #[test]
 fn a_plain_caller_is_told_by_its_addresses_alone_and_the_header_is_no_payload() {
     for half_close in [true, false] {
@@ -68,7 +67,6 @@ fn a_plain_caller_is_told_by_its_addresses_alone_and_the_header_is_no_payload() 
     }
 }
 
-// covers: C7a
 #[test]
 fn a_caller_with_a_certificate_is_told_by_it_and_by_its_spiffe_id() {
     let node = Node::with(plan(false));
@@ -86,7 +84,6 @@ fn a_caller_with_a_certificate_is_told_by_it_and_by_its_spiffe_id() {
     assert_eq!(hex::encode(&seen), hex::encode([wanted, forged].concat()));
 }
 
-// covers: C7d
 #[test]
 fn a_caller_that_tls_alone_wraps_is_told_by_its_addresses_and_what_was_agreed_on_and_has_no_identity() {
     for half_close in [true, false] {
@@ -112,7 +109,6 @@ fn a_caller_that_tls_alone_wraps_is_told_by_its_addresses_and_what_was_agreed_on
     }
 }
 
-// covers: C7a
 #[test]
 fn an_app_that_speaks_first_has_the_header_before_the_caller_said_anything() {
     let node = Node::with(plan(true));
@@ -137,7 +133,6 @@ fn an_app_that_speaks_first_has_the_header_before_the_caller_said_anything() {
     assert_eq!(callers(), [hex::encode(wanted)]);
 }
 
-// covers: C7a
 #[test]
 fn a_port_that_does_not_ask_for_it_gets_no_header() {
     let node = Node::start();

@@ -13,7 +13,6 @@ fn lost(line: &Value) -> bool {
     line["kind"] == "lost"
 }
 
-// covers: F5a
 #[test]
 fn what_a_killed_supervisor_left_open_is_lost_and_that_is_said_once() {
     let mut node = Node::start();
@@ -56,7 +55,6 @@ fn what_a_killed_supervisor_left_open_is_lost_and_that_is_said_once() {
     node.audited(2, lost);
 }
 
-// covers: F5b
 #[test]
 fn the_next_supervisor_needs_no_file_of_policy_and_says_when_it_serves() {
     let mut node = Node::with(Plan { log: "info", ..Plan::default() });

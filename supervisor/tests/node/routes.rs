@@ -60,7 +60,6 @@ fn local_routes() -> String {
 
 #[test]
 fn the_machines_own_namespace_is_refused() {
-    // covers: A8
     if std::fs::metadata("/proc/sys/net/core/netdev_budget").is_err() {
         println!("SKIPPED: this test does not run in the machine's own network namespace");
         return;
@@ -78,7 +77,6 @@ fn the_machines_own_namespace_is_refused() {
 
 #[test]
 fn a_namespace_that_forwards_is_refused() {
-    // covers: A8
     if inside(&a_namespace_that_forwards_is_refused) {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("root of the namespace");
         assert!(matches!(spawn_helper(SUBNET), Err(RouteError::Forwarding)));
@@ -87,7 +85,6 @@ fn a_namespace_that_forwards_is_refused() {
 
 #[test]
 fn a_subnet_that_holds_an_address_of_the_machine_is_refused() {
-    // covers: A8
     if inside(&a_subnet_that_holds_an_address_of_the_machine_is_refused) {
         let made = run("ip", &["link", "add", "out0", "type", "dummy"]);
         if !made.status.success() {
@@ -103,7 +100,6 @@ fn a_subnet_that_holds_an_address_of_the_machine_is_refused() {
 
 #[test]
 fn an_address_outside_the_subnet_is_refused() {
-    // covers: A8
     if inside(&an_address_outside_the_subnet_is_refused) {
         let helper = spawn_helper(SUBNET).expect("starts");
         for other in ["10.64.4.1", "127.0.0.5", "8.8.8.8", "fd00::1"] {
@@ -116,7 +112,6 @@ fn an_address_outside_the_subnet_is_refused() {
 
 #[test]
 fn the_helper_holds_one_capability_and_cannot_get_more() {
-    // covers: A8
     if inside(&the_helper_holds_one_capability_and_cannot_get_more) {
         let helper = spawn_helper(SUBNET).expect("starts");
         let status = status(&helper);
@@ -135,7 +130,6 @@ fn the_helper_holds_one_capability_and_cannot_get_more() {
 
 #[test]
 fn an_added_address_can_be_bound_listened_on_and_dialled_from() {
-    // covers: A8
     if inside(&an_added_address_can_be_bound_listened_on_and_dialled_from) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -163,7 +157,6 @@ fn an_added_address_can_be_bound_listened_on_and_dialled_from() {
 
 #[test]
 fn ipv6_addresses_work_the_same() {
-    // covers: A8
     if inside(&ipv6_addresses_work_the_same) {
         let a = ip("fd00:64::11");
         let helper = spawn_helper("fd00:64::/64").expect("starts");
@@ -176,7 +169,6 @@ fn ipv6_addresses_work_the_same() {
 
 #[test]
 fn a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_them() {
-    // covers: A8
     if inside(&a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_them) {
         let helper = spawn_helper("10.64.3.0/24 fd00:64::/64").expect("starts");
         let both = [ip("10.64.3.11"), ip("fd00:64::11")];
@@ -201,7 +193,6 @@ fn a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_th
 
 #[test]
 fn the_routes_go_with_the_helper_and_the_helper_with_its_channel() {
-    // covers: A8
     if inside(&the_routes_go_with_the_helper_and_the_helper_with_its_channel) {
         let helper = spawn_helper(SUBNET).expect("starts");
         helper.add(ip("10.64.3.11")).expect("in the subnet");
@@ -217,7 +208,6 @@ fn the_routes_go_with_the_helper_and_the_helper_with_its_channel() {
 
 #[test]
 fn a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up() {
-    // covers: A8
     if inside(&a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -237,7 +227,6 @@ fn a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up() 
 
 #[test]
 fn what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not() {
-    // covers: A8
     if inside(&what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not) {
         let helper = spawn_helper(SUBNET).expect("starts");
         helper.add(ip("10.64.3.11")).expect("in the subnet");
@@ -255,7 +244,6 @@ fn what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not()
 
 #[test]
 fn an_address_stays_local_until_the_last_instance_lets_go() {
-    // covers: A8b
     if inside(&an_address_stays_local_until_the_last_instance_lets_go) {
         let subnets = "10.64.3.0/24 fd00:64::/64";
         for address in ["10.64.3.11", "fd00:64::11"].map(ip) {
@@ -281,7 +269,6 @@ fn an_address_stays_local_until_the_last_instance_lets_go() {
 
 #[test]
 fn what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again() {
-    // covers: A8b
     if inside(&what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again) {
         let address = ip("10.64.3.11");
         let both = [0, 1].map(|slot| spawn_helper_of(slot, SUBNET).expect("starts"));
@@ -296,7 +283,6 @@ fn what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again() 
 
 #[test]
 fn two_instances_cannot_have_the_same_slot() {
-    // covers: A8b
     if inside(&two_instances_cannot_have_the_same_slot) {
         let first = spawn_helper(SUBNET).expect("starts");
         first.add(ip("10.64.3.11")).expect("in the subnet");
@@ -309,7 +295,6 @@ fn two_instances_cannot_have_the_same_slot() {
 
 #[test]
 fn external_routes_are_checked_and_never_changed() {
-    // covers: A8
     if inside(&external_routes_are_checked_and_never_changed) {
         assert!(run("ip", &["link", "set", "lo", "up"]).status.success());
         let a = ip("10.64.3.11");

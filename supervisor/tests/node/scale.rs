@@ -72,7 +72,6 @@ async fn cost(
     (cpu_time(node) - before) / new
 }
 
-// covers: F2a
 #[tokio::test]
 async fn an_endpoint_of_thousands_costs_what_one_of_a_few_does() {
     nova_harness::many_descriptors();

@@ -103,7 +103,6 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     others.into_iter().filter(|path| path.is_file()).chain(below).collect()
 }
 
-// covers: E5b
 #[test]
 fn nothing_that_is_written_has_a_key_or_a_credential_and_there_is_no_core_file() {
     let both = |dir: &Path, ca: &nova_supervisor::identity::DevCa| {

@@ -13,7 +13,6 @@ fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
     read_answer(link).expect("an answer")
 }
 
-// covers: D3a
 #[test]
 fn the_egress_socket_is_the_proxy() {
     let node = Node::start();
@@ -39,7 +38,6 @@ fn the_egress_socket_is_the_proxy() {
     until("nothing is left open", || node.open("x") == 0);
 }
 
-// covers: D3a
 #[test]
 fn the_egress_socket_is_asked_as_a_server_is_too() {
     let node = Node::start();
@@ -55,7 +53,6 @@ fn the_egress_socket_is_asked_as_a_server_is_too() {
     assert_eq!(ask(&mut node.proxy(X), &get("/v1/one", "plain.test:8080")).status, 400);
 }
 
-// covers: D3a
 #[test]
 fn a_hello_of_the_egress_socket_needs_its_name_and_the_token() {
     let node = Node::start();
@@ -85,7 +82,6 @@ fn message(reply: &Reply) -> String {
     reply.get("grpc-message").expect("a message").replace("%20", " ")
 }
 
-// covers: D3d
 #[test]
 fn a_grpc_call_whose_authority_is_not_the_dependency_is_told_what_to_set() {
     let node = Node::start();
@@ -106,7 +102,6 @@ fn a_grpc_call_whose_authority_is_not_the_dependency_is_told_what_to_set() {
     node.audited(1, |line| is(line, &[("reason", "l7_mismatch")]));
 }
 
-// covers: D3d
 #[test]
 fn a_grpc_call_over_the_egress_socket_goes_where_its_authority_says_and_is_told_where_that_was() {
     let node = Node::start();

@@ -42,7 +42,6 @@ fn command(node: &Node, name: &str) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-// covers: E10a
 #[test]
 fn an_operator_sees_where_svids_come_from_and_how_long_they_last() {
     let (agent, _dir, identity) = agent();
@@ -69,7 +68,6 @@ fn an_operator_sees_where_svids_come_from_and_how_long_they_last() {
     until("the loss is told", || node.warnings().contains("start SPIRE's agent"));
 }
 
-// covers: E5b
 #[test]
 fn with_all_logs_on_no_key_from_the_agent_is_in_any() {
     let (agent, _dir, identity) = agent();
@@ -104,7 +102,6 @@ fn other_clock() -> Option<PathBuf> {
     library
 }
 
-// covers: E9b
 #[test]
 fn a_clock_that_jumps_is_told_and_closes_no_connection() {
     let Some(library) = other_clock() else { return };

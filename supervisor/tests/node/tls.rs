@@ -78,7 +78,6 @@ fn presented(node: &Node) -> Vec<u8> {
     node.call(None, EDGE).expect("a handshake").server_certificate().to_vec()
 }
 
-// covers: C1a
 #[test]
 fn a_caller_from_elsewhere_is_refused_on_a_tls_port_before_anything_is_parsed() {
     let node = Node::with(plan());
@@ -95,7 +94,6 @@ fn a_caller_from_elsewhere_is_refused_on_a_tls_port_before_anything_is_parsed() 
     assert!(node.guest(A).app.seen().is_empty());
 }
 
-// covers: C1a
 #[test]
 fn a_caller_on_a_tls_port_is_known_by_its_address_alone() {
     let node = Node::with(plan());
@@ -117,7 +115,6 @@ fn a_caller_on_a_tls_port_is_known_by_its_address_alone() {
     assert_eq!(bytes.ask(ORDER).status, 200);
 }
 
-// covers: C6h
 #[test]
 fn the_app_sees_the_bearer_token_unless_its_port_strips_it() {
     let node = Node::with(plan());
@@ -129,7 +126,6 @@ fn the_app_sees_the_bearer_token_unless_its_port_strips_it() {
     assert!(seen[1].contains("of-the-caller"), "{}", seen[1]);
 }
 
-// covers: C1b
 #[test]
 fn a_tls_port_presents_the_certificate_that_it_names_or_else_the_workloads_svid() {
     let node = Node::with(plan());
@@ -141,7 +137,6 @@ fn a_tls_port_presents_the_certificate_that_it_names_or_else_the_workloads_svid(
     assert_ne!(own.to_vec(), named);
 }
 
-// covers: C1b
 #[test]
 fn half_a_pair_an_exposed_key_and_a_strangers_key_leave_the_old_pair_in_force() {
     let node = Node::with(plan());
@@ -166,7 +161,6 @@ fn half_a_pair_an_exposed_key_and_a_strangers_key_leave_the_old_pair_in_force() 
     until("nothing is said of it any more", || !node.warnings().contains("certificate edge"));
 }
 
-// covers: L15b
 #[test]
 fn a_certificate_that_comes_before_its_time_is_taken_when_that_has_come() {
     let node = Node::with(plan());
@@ -182,7 +176,6 @@ fn a_certificate_that_comes_before_its_time_is_taken_when_that_has_come() {
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
-// covers: C1b
 #[test]
 fn a_swapped_mount_takes_effect_without_a_restart_and_leaves_connections_alone() {
     let node = Node::with(plan());
@@ -195,7 +188,6 @@ fn a_swapped_mount_takes_effect_without_a_restart_and_leaves_connections_alone()
     assert_eq!(before.ask(ORDER).status, 200, "an open connection keeps what it began with");
 }
 
-// covers: C1b
 #[test]
 fn a_port_that_names_a_certificate_that_does_not_exist_is_not_opened() {
     let node = Node::with(plan());
@@ -205,7 +197,6 @@ fn a_port_that_names_a_certificate_that_does_not_exist_is_not_opened() {
     assert_eq!(row["reason"], "bind_failed", "{row}");
 }
 
-// covers: C1c
 #[test]
 fn each_port_speaks_the_versions_and_suites_that_it_says_and_no_other() {
     let node = Node::with(plan());
@@ -239,8 +230,6 @@ fn each_port_speaks_the_versions_and_suites_that_it_says_and_no_other() {
     }
 }
 
-// covers: C1c
-// covers: C2e
 #[test]
 fn no_port_resumes_a_session_in_any_version() {
     let node = Node::with(plan());
@@ -259,8 +248,6 @@ fn no_port_resumes_a_session_in_any_version() {
     }
 }
 
-// covers: C1c
-// covers: L5d
 #[test]
 fn http_ports_agree_on_http_and_byte_ports_on_what_the_client_speaks() {
     let node = Node::with(plan());
@@ -288,7 +275,6 @@ fn http_ports_agree_on_http_and_byte_ports_on_what_the_client_speaks() {
     assert_eq!(alpn(BYTES, &[]), None);
 }
 
-// covers: C1c
 #[test]
 fn a_client_without_a_certificate_is_refused_on_an_mtls_port_in_either_version() {
     let node = Node::with(plan());

@@ -63,7 +63,6 @@ fn line_of(node: &Node, answer: &Answer) -> Value {
     node.audited_once(|line| line["decision_id"] == id.as_str())
 }
 
-// covers: C6f
 #[test]
 fn a_request_without_a_token_is_answered_401_where_only_a_token_would_let_it_in() {
     let node = start();
@@ -80,7 +79,6 @@ fn a_request_without_a_token_is_answered_401_where_only_a_token_would_let_it_in(
     assert!(node.guest(A).app.seen().is_empty());
 }
 
-// covers: C6f
 #[test]
 fn a_bad_token_is_answered_401_even_where_the_address_alone_would_do() {
     let node = start();
@@ -109,7 +107,6 @@ fn a_bad_token_is_answered_401_even_where_the_address_alone_would_do() {
     assert_eq!(ask(&node, MIXED, "GET", None).status, 200, "the address alone does, without a token");
 }
 
-// covers: C6j
 #[test]
 fn the_line_of_a_call_with_a_token_names_its_subject_and_issuer_whether_it_is_let_in_or_not() {
     let node = start();
@@ -137,7 +134,6 @@ fn the_line_of_a_call_with_a_token_names_its_subject_and_issuer_whether_it_is_le
     assert!(line["peer"].is_null() && line["peer_ca"].is_null(), "{line}");
 }
 
-// covers: C6c
 #[test]
 fn two_authorization_fields_are_refused_whichever_of_them_is_good() {
     let node = start();
@@ -152,8 +148,6 @@ fn two_authorization_fields_are_refused_whichever_of_them_is_good() {
     assert!(node.guest(A).app.seen().is_empty());
 }
 
-// covers: C6b
-// covers: C6g
 #[test]
 fn a_good_token_is_decided_on_recorded_without_itself_and_replayed_from_the_record() {
     let node = start();
@@ -190,7 +184,6 @@ fn a_good_token_is_decided_on_recorded_without_itself_and_replayed_from_the_reco
     );
 }
 
-// covers: C6b
 #[test]
 fn an_address_beside_a_token_is_one_more_condition() {
     let node = start();
@@ -202,7 +195,6 @@ fn an_address_beside_a_token_is_one_more_condition() {
     assert_eq!(ask(&node, EDGE, "DELETE", Some(&admin)).status, 200);
 }
 
-// covers: C6f
 #[test]
 fn a_token_that_no_rule_of_the_port_asks_for_is_the_apps_own() {
     let node = start();
@@ -215,7 +207,6 @@ fn a_token_that_no_rule_of_the_port_asks_for_is_the_apps_own() {
     assert!(nova_harness::input_of(&line)["jwt"].is_null(), "{line}");
 }
 
-// covers: C6f
 #[test]
 fn a_token_that_ends_lets_its_exchange_finish_and_no_other_begin() {
     let node = start();
@@ -235,7 +226,6 @@ fn a_token_that_ends_lets_its_exchange_finish_and_no_other_begin() {
     assert_eq!(node.guest(A).app.seen().len(), 1);
 }
 
-// covers: C6d
 #[test]
 fn keys_in_a_file_are_followed_and_a_broken_file_changes_nothing() {
     let node = start();
@@ -251,7 +241,6 @@ fn keys_in_a_file_are_followed_and_a_broken_file_changes_nothing() {
     until("nothing is said of it any more", || !node.warnings().contains("jwks.json"));
 }
 
-// covers: C6f
 #[test]
 fn each_stream_of_http_2_is_decided_with_its_own_token_and_grpc_callers_read_status_16() {
     let node = start();
@@ -282,7 +271,6 @@ fn each_stream_of_http_2_is_decided_with_its_own_token_and_grpc_callers_read_sta
     assert_eq!(node.guest(A).app.seen().len(), 2);
 }
 
-// covers: C3i
 #[test]
 fn a_websocket_ends_with_the_token_that_let_it_in() {
     let node = start();

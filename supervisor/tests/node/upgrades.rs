@@ -85,7 +85,6 @@ fn request_line(node: &Node, id: &str) -> Value {
     node.audited_once(|line| line["decision_id"] == id)
 }
 
-// covers: C3f
 #[test]
 fn a_websocket_that_no_rule_grants_is_refused_and_nothing_is_dialled() {
     let node = start();
@@ -110,7 +109,6 @@ fn a_websocket_that_no_rule_grants_is_refused_and_nothing_is_dialled() {
     assert!(node.audit().iter().all(|line| line["kind"] != "open"));
 }
 
-// covers: C3f
 #[test]
 fn what_asks_for_anything_but_one_websocket_is_an_ordinary_request() {
     let node = start();
@@ -129,7 +127,6 @@ fn what_asks_for_anything_but_one_websocket_is_an_ordinary_request() {
     assert!(!seen.contains("upgrade") && !seen.contains("\r\nconnection:"), "{seen}");
 }
 
-// covers: C3g
 #[test]
 fn a_101_that_was_not_asked_for_or_names_something_else_becomes_502() {
     let node = start();
@@ -165,7 +162,6 @@ fn a_101_that_was_not_asked_for_or_names_something_else_becomes_502() {
     assert!(node.audit().iter().all(|line| line["kind"] != "open"));
 }
 
-// covers: C3g
 #[test]
 fn an_app_that_declines_gives_an_ordinary_answer_and_its_connection_serves_the_next_request() {
     let node = start();
@@ -185,7 +181,6 @@ fn an_app_that_declines_gives_an_ordinary_answer_and_its_connection_serves_the_n
     assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
 }
 
-// covers: C3f
 #[test]
 fn handshake_and_first_frame_in_one_segment_pass_in_both_directions() {
     for half_close in [true, false] {
@@ -222,7 +217,6 @@ fn handshake_and_first_frame_in_one_segment_pass_in_both_directions() {
     }
 }
 
-// covers: C3h
 #[test]
 fn a_mebibyte_each_way_arrives_whole_and_the_log_has_one_open_and_one_close() {
     const SIZE: usize = 1 << 20;
@@ -267,7 +261,6 @@ fn a_mebibyte_each_way_arrives_whole_and_the_log_has_one_open_and_one_close() {
     }
 }
 
-// covers: C3h
 #[test]
 fn the_end_of_one_direction_ends_only_that_direction() {
     for half_close in [true, false] {
@@ -298,7 +291,6 @@ fn the_end_of_one_direction_ends_only_that_direction() {
     }
 }
 
-// covers: C3h
 #[test]
 fn a_connection_that_left_http_is_never_used_for_another_request() {
     let node = start();
@@ -322,7 +314,6 @@ fn a_connection_that_left_http_is_never_used_for_another_request() {
     assert_eq!(node.guest(A).app.seen().len(), 3);
 }
 
-// covers: C3i
 #[test]
 fn a_bundle_that_no_longer_grants_it_cuts_the_websocket_and_no_other_does() {
     let node = start();
@@ -343,7 +334,6 @@ fn a_bundle_that_no_longer_grants_it_cuts_the_websocket_and_no_other_does() {
     assert_eq!(other.ask(handshake()).status, 403);
 }
 
-// covers: C3i
 #[test]
 fn a_drain_leaves_a_websocket_its_time_and_then_cuts_it() {
     let node = start();
@@ -359,7 +349,6 @@ fn a_drain_leaves_a_websocket_its_time_and_then_cuts_it() {
     until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
-// covers: C3i
 #[test]
 fn a_websocket_ends_with_its_callers_certificate() {
     let node = with(Plan { identity: "peer_grace = \"1s\"\n".to_owned(), ..Plan::default() });
@@ -372,7 +361,6 @@ fn a_websocket_ends_with_its_callers_certificate() {
     assert!(is(&close, &[("close", "peer_expired")]), "{close}");
 }
 
-// covers: C3j
 #[test]
 fn a_certificate_that_ends_while_a_handshake_waits_for_the_app_opens_no_websocket() {
     // The app answers within the grace, so the answer itself is still the caller's.
@@ -398,7 +386,6 @@ fn a_certificate_that_ends_while_a_handshake_waits_for_the_app_opens_no_websocke
     assert!(node.audit().iter().all(|line| line["kind"] != "open"));
 }
 
-// covers: C3i
 #[test]
 fn a_websocket_keeps_to_the_endpoints_bytes_per_second_and_ends_when_nobody_speaks() {
     let limits = json!({"limits": {"stream_idle_timeout_ms": 5000, "bytes_per_second": 100_000}});
@@ -421,7 +408,6 @@ fn a_websocket_keeps_to_the_endpoints_bytes_per_second_and_ends_when_nobody_spea
     assert!(is(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
 }
 
-// covers: L21a
 #[test]
 fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowly_it_is_read() {
     const LENGTH: usize = 6_000_000;
@@ -444,7 +430,6 @@ fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowl
     assert_eq!(all.len() - head, LENGTH);
 }
 
-// covers: L1b
 #[test]
 fn websockets_that_cannot_go_keep_nobody_from_the_places_of_those_who_ask_for_nothing() {
     nova_harness::many_descriptors();

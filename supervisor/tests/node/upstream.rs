@@ -28,7 +28,6 @@ fn certificate(node: &Node) -> nova_supervisor::identity::Issued {
     issue(&node.web, "spiffe://web/api", "api.test")
 }
 
-// covers: D5d
 #[test]
 fn requests_of_an_http1_app_share_one_connection_of_a_host_that_picks_http2() {
     let node = Node::start();
@@ -61,7 +60,6 @@ fn requests_of_an_http1_app_share_one_connection_of_a_host_that_picks_http2() {
     assert!(lines.iter().all(|line| line["dest_addr"] == api(&node)), "{lines:#?}");
 }
 
-// covers: D5d
 #[test]
 fn many_requests_at_once_wait_for_one_dial_and_go_out_on_it() {
     let node = Node::start();
@@ -83,7 +81,6 @@ fn many_requests_at_once_wait_for_one_dial_and_go_out_on_it() {
     assert!(host.upstream.accepted() <= 2, "{}", host.upstream.accepted());
 }
 
-// covers: D5d
 #[test]
 fn a_host_that_does_not_pick_http2_is_spoken_to_in_http1() {
     let node = Node::start();
@@ -108,7 +105,6 @@ fn a_host_that_does_not_pick_http2_is_spoken_to_in_http1() {
     assert_eq!(host.log.all().pop().expect("a request").alpn, "h2");
 }
 
-// covers: D5e
 #[test]
 fn no_connection_is_shared_between_workloads() {
     let rules = format!("{RULES}{}", api_rule("b", "api.test"));
@@ -144,7 +140,6 @@ fn api_rule(workload: &str, host: &str) -> String {
     )
 }
 
-// covers: D5e
 #[test]
 fn hosts_of_one_address_and_certificate_get_connections_of_their_own_and_421_is_returned() {
     let rules = format!("{RULES}{}", api_rule("x", "up.test"));
@@ -170,7 +165,6 @@ fn hosts_of_one_address_and_certificate_get_connections_of_their_own_and_421_is_
     }
 }
 
-// covers: D5f
 #[test]
 fn a_new_bundle_leaves_no_connection_to_be_used_again() {
     let node = Node::start();
@@ -189,7 +183,6 @@ fn a_new_bundle_leaves_no_connection_to_be_used_again() {
     assert_eq!(host.upstream.accepted(), 4);
 }
 
-// covers: D5d
 #[test]
 fn a_connection_that_says_goodbye_takes_no_further_request() {
     let node = Node::start();
@@ -214,7 +207,6 @@ fn a_connection_that_says_goodbye_takes_no_further_request() {
     assert_eq!(host.log.connections(), [0, 1, 2, 3]);
 }
 
-// covers: D5h
 #[test]
 fn bodies_stream_both_ways_and_trailers_arrive() {
     let node = Node::start();
@@ -262,7 +254,6 @@ fn bodies_stream_both_ways_and_trailers_arrive() {
     assert!(!seen[0].head.contains("transfer-encoding"), "{seen:#?}");
 }
 
-// covers: D5h
 #[test]
 fn trailers_behind_an_answer_of_known_length_reach_an_app_of_http1_that_reads_them() {
     let node = Node::start();
@@ -305,7 +296,6 @@ fn chunk(link: &mut Link) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-// covers: D5d
 #[test]
 fn bytes_that_nobody_looks_at_go_out_in_tls_that_names_no_protocol() {
     let in_tls = json!({"to": {"ca": "web-ca"}, "tls": "originate"});
@@ -328,7 +318,6 @@ fn bytes_that_nobody_looks_at_go_out_in_tls_that_names_no_protocol() {
     assert_eq!((&back, seen.head.as_str(), seen.alpn.as_str()), (b"pong", "ping", ""));
 }
 
-// covers: D5d
 #[test]
 fn a_call_without_a_port_is_not_taken_to_443_where_nothing_adds_tls() {
     let bare = "  - id: x-to-bare\n    tenant: t\n    from: {workload: x}\n    to: {external: bare.test, port: 443, addresses: \

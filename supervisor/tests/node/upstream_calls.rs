@@ -87,7 +87,6 @@ fn talk(h2: &mut H2<Link>, authority: &str, stream: u32) {
     assert!(trailers.is_empty() && body.is_empty());
 }
 
-// covers: D5h
 #[test]
 fn grpc_of_an_app_reaches_a_host_outside_with_both_directions_and_trailers() {
     let rules = format!("{RULES}{}", rule(9444, "grpc: {services: [orders.v1.Orders], methods: [Get]}"));
@@ -121,8 +120,6 @@ fn grpc_of_an_app_reaches_a_host_outside_with_both_directions_and_trailers() {
     node.audited(4, |line| is(line, &[("kind", "request"), ("direction", "egress"), ("rule", "x-to-9444")]));
 }
 
-// covers: D5b
-// covers: D5h
 #[test]
 fn grpc_between_workloads_is_http2_all_the_way_with_both_identities() {
     let granted = "  - id: x-to-a-rpc\n    tenant: t\n    from: {workload: x}\n    to: {workload: service-a, port: rpc}\n    \
@@ -180,7 +177,6 @@ fn ask_api(node: &Node, method: &str, more: &str) -> (u16, serde_json::Value) {
     (status, node.audited_once(|line| is(line, &[("kind", "request"), ("path", "/v1/a")])))
 }
 
-// covers: D5h
 #[test]
 fn a_request_that_was_turned_away_undone_is_sent_once_more_on_another_connection() {
     for with_goaway in [false, true] {
@@ -195,7 +191,6 @@ fn a_request_that_was_turned_away_undone_is_sent_once_more_on_another_connection
     }
 }
 
-// covers: D5h
 #[test]
 fn a_request_is_not_sent_a_third_time_nor_again_once_some_of_its_body_may_be_read() {
     let node = Node::start();
@@ -209,7 +204,6 @@ fn a_request_is_not_sent_a_third_time_nor_again_once_some_of_its_body_may_be_rea
     assert_eq!((status, host.log.all().len()), (502, 1));
 }
 
-// covers: D5d
 #[test]
 fn an_app_of_http2_is_understood_by_a_host_of_http1() {
     let node = Node::start();
@@ -228,7 +222,6 @@ fn an_app_of_http2_is_understood_by_a_host_of_http1() {
     }
 }
 
-// covers: C10b
 #[test]
 fn streams_of_an_app_to_a_host_of_http1_take_no_more_than_their_endpoints_share() {
     // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
@@ -253,7 +246,6 @@ fn streams_of_an_app_to_a_host_of_http1_take_no_more_than_their_endpoints_share(
     node.audited(100 - fits, |line| is(line, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")]));
 }
 
-// covers: D5d
 #[test]
 fn a_websocket_is_offered_http1_alone_where_other_requests_go_in_http2() {
     let ws = rule(9445, "http: {methods: [GET], paths: ['/**']}\n    upgrade: [websocket]");
@@ -293,7 +285,6 @@ fn serve_both(connection: &Connection, mut tls: TlsServer) {
     }
 }
 
-// covers: D5f
 #[test]
 fn a_secret_is_never_indexed_and_a_connection_carries_one_value_only() {
     let node = Node::with(crate::credentials_support::plan());
@@ -329,7 +320,6 @@ fn a_secret_is_never_indexed_and_a_connection_carries_one_value_only() {
     assert!(seen.iter().all(|seen| seen.has(&field) == is_old(seen.connection)), "{seen:#?}");
 }
 
-// covers: D5f
 #[test]
 fn connections_to_workloads_are_not_used_again_once_other_cas_are_trusted() {
     let node = Node::with(Plan {
@@ -367,7 +357,6 @@ fn with_files(prepare: fn(&Path, &DevCa)) -> Node {
     })
 }
 
-// covers: D5f
 #[test]
 fn no_call_is_made_with_an_svid_that_has_ended_not_even_on_a_connection_of_before() {
     let node = with_files(svids::put_all);
@@ -406,7 +395,6 @@ fn no_call_is_made_with_an_svid_that_has_ended_not_even_on_a_connection_of_befor
     until("it is used", || ask(&mut node.proxy(X)).status == 200);
 }
 
-// covers: D5f
 #[test]
 fn a_new_svid_is_used_on_connections_of_its_own() {
     let node = with_files(svids::put_all);
@@ -424,7 +412,6 @@ fn a_new_svid_is_used_on_connections_of_its_own() {
     assert_eq!(host.upstream.accepted(), 2);
 }
 
-// covers: D5f
 #[test]
 fn a_connection_of_one_rule_carries_nothing_of_another_that_believes_another_ca() {
     let of = |id: &str, host: &str, ca: &str, path: &str| {
@@ -451,7 +438,6 @@ fn a_connection_of_one_rule_carries_nothing_of_another_that_believes_another_ca(
     assert!(host.log.all().iter().all(|seen| seen.has(":path: /v1/a") || seen.has(":path: /v1/b")));
 }
 
-// covers: D5f
 #[test]
 fn pods_of_one_workload_that_have_one_certificate_share_no_connection() {
     let plan = Plan::default().edit_rule("b-to-plain", json!(null));

@@ -46,7 +46,6 @@ fn all_refused(node: &Node, address: &str, request: &str, servers: Vec<(&'static
     assert_eq!((host.log.all().len(), host.payload.load(Ordering::SeqCst)), (0, 0), "not a byte of a request");
 }
 
-// covers: D5a
 #[test]
 fn a_host_is_believed_by_the_ca_that_its_rule_names_in_the_active_bundle() {
     let node = Node::start();
@@ -70,7 +69,6 @@ fn a_host_is_believed_by_the_ca_that_its_rule_names_in_the_active_bundle() {
     assert_eq!(host.log.all().len(), 3);
 }
 
-// covers: D5a
 #[test]
 fn a_host_without_the_right_certificate_gets_nothing_and_the_record_says_why() {
     let node = Node::start();
@@ -123,7 +121,6 @@ fn ask_until_refused(node: &Node) -> (nova_harness::Answer, SystemTime) {
     }
 }
 
-// covers: D5f
 #[test]
 fn a_connection_takes_no_request_once_the_certificate_that_it_began_with_has_ended() {
     for protocols in [&["h2"], &["http/1.1"]] {
@@ -162,7 +159,6 @@ fn ca_until(end: SystemTime) -> DevCa {
     DevCa::from_pem(format!("{}{}", certificate.pem(), key.serialize_pem()).as_bytes()).expect("a CA")
 }
 
-// covers: D5c
 #[test]
 fn the_own_ca_of_a_rule_is_believed_until_it_ends_also_where_certificates_outlive_it() {
     let mut node = Node::start();
@@ -184,7 +180,6 @@ fn the_own_ca_of_a_rule_is_believed_until_it_ends_also_where_certificates_outliv
     assert!(is(&line, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", "ca_expired")]), "{line}");
 }
 
-// covers: D5b
 #[test]
 fn a_callee_that_is_not_exactly_the_workload_gets_nothing_and_the_record_says_why() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
@@ -225,7 +220,6 @@ fn a_callee_that_is_not_exactly_the_workload_gets_nothing_and_the_record_says_wh
     all_refused(&node, &format!("{}:{HTTPS}", node.ip(70)), A, servers);
 }
 
-// covers: D5b
 #[test]
 fn a_callee_that_speaks_no_tls_1_3_is_no_workload() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
@@ -240,7 +234,6 @@ fn a_callee_that_speaks_no_tls_1_3_is_no_workload() {
     assert_eq!(ask(&mut node.proxy(X), A).status, 200);
 }
 
-// covers: D5h
 #[test]
 fn a_grpc_server_that_does_not_speak_http2_gets_no_call() {
     let rules = format!(
@@ -276,7 +269,6 @@ fn scripted(connection: &Connection, tls: TlsServer, answer: impl Fn(&mut H2<Tls
     }
 }
 
-// covers: D5i
 #[test]
 fn answers_in_http2_that_break_the_rules_of_messages_do_not_reach_the_app() {
     let node = Node::start();
@@ -317,7 +309,6 @@ fn answers_in_http2_that_break_the_rules_of_messages_do_not_reach_the_app() {
     assert_eq!((host.log.all().len(), host.upstream.accepted()), (answers.len(), 2 * answers.len()));
 }
 
-// covers: D5i
 #[test]
 fn floods_of_interim_answers_and_giant_trailers_end_the_exchange() {
     let node = Node::start();
@@ -348,7 +339,6 @@ fn floods_of_interim_answers_and_giant_trailers_end_the_exchange() {
     node.audited_once(|line| is_cut(line) && line["status"] == 200);
 }
 
-// covers: D5g
 #[test]
 fn a_host_that_knows_no_better_than_tls_1_2_is_called_unless_that_is_switched_off() {
     for (sections, status) in [("", 200), ("[egress]\ntls12 = true\n", 200), ("[egress]\ntls12 = false\n", 502)] {
@@ -371,7 +361,6 @@ fn without_ca() -> Plan {
     Plan::default().edit_rule("x-to-api", json!({"to": {"ca": null}}))
 }
 
-// covers: D5c
 #[test]
 fn the_webs_cas_are_those_of_the_system_and_a_rules_own_ca_stands_in_their_place() {
     let node = Node::with(Plan {
@@ -399,7 +388,6 @@ fn the_webs_cas_are_those_of_the_system_and_a_rules_own_ca_stands_in_their_place
     assert_eq!(ask(&mut node.proxy(X), API).status, 200);
 }
 
-// covers: D5c
 #[test]
 fn a_system_whose_cas_are_named_and_not_there_believes_no_host_outside() {
     let node = Node::with(Plan { env: vec![("SSL_CERT_FILE", "DIR/nothing.pem")], ..without_ca() });

@@ -53,7 +53,6 @@ fn talker(address: &str) -> Upstream {
     })
 }
 
-// covers: A7c
 #[test]
 fn a_denied_destination_is_never_dialled_by_any_way_out() {
     let node = Node::start();
@@ -86,9 +85,6 @@ fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
     read_answer(link).expect("an answer")
 }
 
-// covers: A7c
-// covers: D7.36
-// covers: D7.37
 #[test]
 fn requests_in_forms_that_a_proxy_does_not_take_are_refused_with_help() {
     let node = Node::start();
@@ -121,9 +117,6 @@ fn requests_in_forms_that_a_proxy_does_not_take_are_refused_with_help() {
     assert!(!node.audit().iter().any(|line| line.to_string().contains("secret")));
 }
 
-// covers: A7c
-// covers: A7d
-// covers: D7.31
 #[test]
 fn the_uri_decides_and_host_is_made_from_it() {
     let node = Node::start();
@@ -154,8 +147,6 @@ fn the_uri_decides_and_host_is_made_from_it() {
     assert_eq!(line["dest_addr"], format!("{}:8080", node.ip(80)));
 }
 
-// covers: A7c
-// covers: D7.32
 #[test]
 fn a_refused_connect_closes_and_its_payload_is_no_request() {
     for half_close in [true, false] {
@@ -177,8 +168,6 @@ fn a_refused_connect_closes_and_its_payload_is_no_request() {
     }
 }
 
-// covers: A7c
-// covers: D12e
 #[test]
 fn an_opaque_tunnel_carries_both_ways_and_keeps_each_end() {
     for half_close in [true, false] {
@@ -219,9 +208,6 @@ fn an_opaque_tunnel_carries_both_ways_and_keeps_each_end() {
     }
 }
 
-// covers: A7c
-// covers: A3c
-// covers: D7.33
 #[test]
 fn tls_in_a_tunnel_must_name_the_tunnels_host() {
     let node = Node::start();
@@ -260,7 +246,6 @@ fn tls_in_a_tunnel_must_name_the_tunnels_host() {
     assert_eq!(upstream.accepted(), 4);
 }
 
-// covers: A7c
 #[test]
 fn an_app_that_speaks_tls_to_a_workload_is_closed() {
     let node = Node::start();
@@ -291,8 +276,6 @@ fn an_app_that_speaks_tls_to_a_workload_is_closed() {
     node.audited_once(|line| is(line, &[("direction", "egress"), ("reason", "needs_opaque_grant")]));
 }
 
-// covers: A7c
-// covers: D7.33
 #[test]
 fn requests_in_an_inspected_tunnel_are_decided_one_by_one() {
     let node = Node::start();
@@ -327,7 +310,6 @@ fn requests_in_an_inspected_tunnel_are_decided_one_by_one() {
     until("nothing is left open", || node.open("x") == 0 && node.connections().is_empty());
 }
 
-// covers: A7c
 #[test]
 fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
     let node = Node::start();
@@ -353,7 +335,6 @@ fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
     assert_eq!(up.accepted(), 1);
 }
 
-// covers: A7c
 #[test]
 fn a_destination_with_another_identity_is_refused() {
     let node = Node::start();
@@ -370,7 +351,6 @@ fn a_destination_with_another_identity_is_refused() {
     assert!(wrong.seen().is_empty());
 }
 
-// covers: A7c
 #[test]
 fn a_workload_that_is_not_the_callee_gets_nothing() {
     // service-a's name leads to an impostor with a good certificate of the same trust domain: b's.
@@ -384,7 +364,6 @@ fn a_workload_that_is_not_the_callee_gets_nothing() {
     assert!(impostor.accepted() == 1 && impostor.seen().is_empty());
 }
 
-// covers: A7c
 #[test]
 fn without_dns_a_workload_is_found_where_it_serves_on_the_node() {
     let hosts = ["service-a.t.nova", "plain.test"].map(|name| (name.to_owned(), String::new())).into();
@@ -399,7 +378,6 @@ fn without_dns_a_workload_is_found_where_it_serves_on_the_node() {
     assert!(replayed["notes"].to_string().contains("resolve_failed (dns_no_server)"), "{replayed}");
 }
 
-// covers: A7c
 #[test]
 fn a_call_between_workloads_passes_both_checks() {
     for half_close in [true, false] {
@@ -420,7 +398,6 @@ fn a_call_between_workloads_passes_both_checks() {
     }
 }
 
-// covers: A7c
 #[test]
 fn names_that_lead_to_special_addresses_are_not_dialled() {
     let rules = "
@@ -456,9 +433,6 @@ rules:
     assert_eq!(local.accepted(), 0);
 }
 
-// covers: A7c
-// covers: D7.12
-// covers: D7.41
 #[test]
 fn own_listeners_are_reached_by_the_name_of_their_workload_only_even_in_a_lab() {
     let rules = "
@@ -480,7 +454,6 @@ rules:
     assert!(lines.iter().all(|line| line["reason"] == "address_forbidden"), "{lines:#?}");
 }
 
-// covers: A7c, D17k
 #[test]
 fn an_upstream_that_is_not_there_or_answers_nonsense_is_a_502_with_its_reason() {
     let node = Node::start();
@@ -502,7 +475,6 @@ fn an_upstream_that_is_not_there_or_answers_nonsense_is_a_502_with_its_reason() 
     assert_eq!(socks(&mut node.proxy(X), &[0], "tcp.test", 5432).expect("a reply"), 5);
 }
 
-// covers: A7a
 #[test]
 fn a_request_body_that_the_gate_refuses_has_one_record_and_is_no_fault_of_the_upstream() {
     let node = Node::start();
@@ -520,7 +492,6 @@ fn a_request_body_that_the_gate_refuses_has_one_record_and_is_no_fault_of_the_up
     assert!(upstream.seen().is_empty());
 }
 
-// covers: A7c
 #[test]
 fn a_socks_request_for_an_ipv6_address_is_decided_and_not_malformed() {
     let node = Node::start();
@@ -548,7 +519,6 @@ fn a_socks_request_for_an_ipv6_address_is_decided_and_not_malformed() {
     node.audited(2, |line| is(line, &[("reason", "unsupported")]));
 }
 
-// covers: A7c
 #[test]
 fn an_old_client_gets_an_answer_that_it_can_read() {
     let node = Node::start();
@@ -565,7 +535,6 @@ fn an_old_client_gets_an_answer_that_it_can_read() {
     assert!(!head.to_ascii_lowercase().contains("transfer-encoding"), "{all}");
 }
 
-// covers: A7c
 #[test]
 fn a_long_upload_and_a_long_download_arrive_whole() {
     for half_close in [true, false] {

@@ -102,7 +102,6 @@ impl Drop for Over<'_> {
     }
 }
 
-// covers: F4e
 #[test]
 fn new_callers_find_the_other_instance_when_one_stops() {
     if !unshared::inside_with_loopback(&new_callers_find_the_other_instance_when_one_stops) {

@@ -51,14 +51,12 @@ fn unsigned(bundle: &[u8]) -> Vec<u8> {
     rest.into_inner().and_then(flate2::write::GzEncoder::finish).expect("memory")
 }
 
-// covers: A5b
 #[test]
 fn an_unsigned_bundle_is_refused_and_the_old_one_stays() {
     let (node, feed) = node_with_5();
     assert_refused(&node, &feed, &unsigned(&node.bundle(6, ALSO_B)), "unsigned");
 }
 
-// covers: A5b
 #[test]
 fn a_bundle_of_another_key_is_refused_and_the_old_one_stays() {
     let (node, feed) = node_with_5();
@@ -68,7 +66,6 @@ fn a_bundle_of_another_key_is_refused_and_the_old_one_stays() {
     assert_refused(&node, &feed, &forged, "bad_signature");
 }
 
-// covers: A5b
 #[test]
 fn a_bundle_cut_off_anywhere_is_refused_and_the_old_one_stays() {
     let (node, feed) = node_with_5();
@@ -80,7 +77,6 @@ fn a_bundle_cut_off_anywhere_is_refused_and_the_old_one_stays() {
     assert_eq!(feed.poll(now()), Outcome::Activated(6), "the whole one is taken at once");
 }
 
-// covers: A5b
 #[test]
 fn a_bundle_for_another_node_or_with_an_older_serial_is_refused() {
     let (node, feed) = node_with_5();
@@ -92,7 +88,6 @@ fn a_bundle_for_another_node_or_with_an_older_serial_is_refused() {
     assert_refused(&node, &feed, &signed(&key, "node-2", 6, ALSO_B, HOUR), "scope_mismatch");
 }
 
-// covers: F9f
 #[test]
 fn a_bundle_of_one_workload_is_taken_by_its_own_supervisor_alone() {
     let (node, feed) = node_with_5();
@@ -108,7 +103,6 @@ fn a_bundle_of_one_workload_is_taken_by_its_own_supervisor_alone() {
     assert_eq!(node.feed().dedicated_to(WorkloadId::new("b").ok()).start(now()), Outcome::Activated(7));
 }
 
-// covers: A5b
 #[test]
 fn a_bundle_that_decides_otherwise_than_its_compiler_said_is_refused() {
     let (node, feed) = node_with_5();
@@ -157,7 +151,6 @@ fn one_bad_file_is_one_failure_until_it_changes() {
     assert_eq!(feed.status(now()).failures["bad_archive"], 1);
 }
 
-// covers: A5b
 #[test]
 fn a_new_bundle_is_taken_without_a_restart_and_can_be_taken_back() {
     let (node, feed) = node_with_5();
@@ -185,7 +178,6 @@ fn the_same_bytes_again_change_nothing() {
     assert!(feed.status(now()).last_error.is_none());
 }
 
-// covers: A5b
 #[test]
 fn without_keys_everything_is_denied_until_they_come() {
     let node = Node::start();
@@ -199,7 +191,6 @@ fn without_keys_everything_is_denied_until_they_come() {
     assert_eq!(feed.poll(now()), Outcome::Activated(5), "no restart is needed");
 }
 
-// covers: A5b
 #[test]
 fn the_last_good_bundle_decides_after_a_restart_although_the_file_is_broken() {
     let (node, feed) = node_with_5();
@@ -249,8 +240,6 @@ fn a_stored_bundle_under_another_name_is_refused() {
     assert_eq!(node.active(), None);
 }
 
-// covers: A5b
-// covers: B7e
 #[test]
 fn an_expired_bundle_is_never_activated_from_its_file() {
     let node = Node::start();
@@ -261,8 +250,6 @@ fn an_expired_bundle_is_never_activated_from_its_file() {
     assert!(node.stored().is_empty());
 }
 
-// covers: A5b
-// covers: B7e
 #[test]
 fn an_active_bundle_past_its_expiry_decides_for_its_grace_and_not_longer() {
     let node = Node::start();
@@ -297,7 +284,6 @@ fn the_grace_survives_a_restart_and_ends_when_it_would_have() {
     assert_eq!(node.active(), None);
 }
 
-// covers: B7f
 #[test]
 fn a_restart_does_not_bring_back_what_an_expired_bundle_had_replaced() {
     let node = Node::start();
@@ -314,7 +300,6 @@ fn a_restart_does_not_bring_back_what_an_expired_bundle_had_replaced() {
     assert_eq!(feed.poll(later(1)), Outcome::Activated(6), "the clock was wrong");
 }
 
-// covers: B7g
 #[test]
 fn a_restart_does_not_bring_back_what_a_bundle_had_replaced_whose_key_is_gone() {
     let node = Node::start();
@@ -348,7 +333,6 @@ fn a_bundle_refused_for_the_clock_is_tried_again() {
     assert_eq!(feed.poll(now()), Outcome::Activated(5));
 }
 
-// covers: A5b
 #[test]
 fn a_policy_that_a_jump_of_the_clock_has_ended_decides_again_when_the_clock_is_back() {
     let (node, feed) = node_with_5();
@@ -415,7 +399,6 @@ fn a_store_that_others_may_write_to_is_refused() {
 }
 
 /// An attacker who may write the bundle file puts an old bundle there, still well signed and not expired.
-// covers: B7f
 #[test]
 fn an_old_bundle_is_refused_by_the_mark_its_expiry_and_the_least_serial_of_a_wiped_node() {
     let (mut node, feed) = node_with_5();
@@ -448,7 +431,6 @@ fn an_old_bundle_is_refused_by_the_mark_its_expiry_and_the_least_serial_of_a_wip
     assert_eq!(node.active(), None);
 }
 
-// covers: A5b
 #[test]
 fn the_watch_sees_a_file_that_is_renamed_over() {
     let node = Node::at(SystemTime::now());

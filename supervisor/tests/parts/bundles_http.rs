@@ -116,7 +116,6 @@ fn with_5() -> Server {
     server
 }
 
-// covers: B7a
 #[test]
 fn a_bundle_is_fetched_with_a_long_poll_and_only_once() {
     let server = with_5();
@@ -141,7 +140,6 @@ fn a_bundle_is_fetched_with_a_long_poll_and_only_once() {
     assert!(server.node.allows(X_READS_B));
 }
 
-// covers: B7a
 #[test]
 fn truncated_and_wrongly_signed_bundles_are_refused_and_the_old_one_stays() {
     let server = with_5();
@@ -165,7 +163,6 @@ fn truncated_and_wrongly_signed_bundles_are_refused_and_the_old_one_stays() {
     server.until_active(6);
 }
 
-// covers: B7a
 #[test]
 fn errors_redirects_and_huge_bodies_are_refused_and_asked_again_later() {
     let server = with_5();
@@ -193,7 +190,6 @@ fn errors_redirects_and_huge_bodies_are_refused_and_asked_again_later() {
     server.until_active(6);
 }
 
-// covers: B7a
 #[test]
 fn not_modified_is_no_answer_to_whoever_has_no_tag() {
     let server = Server::start(|_, stream| send(stream, "304 Not Modified", "", b""));
@@ -212,7 +208,6 @@ fn not_modified_is_no_answer_to_whoever_has_no_tag() {
     assert!(server.feed.status(SystemTime::now()).last_error.is_some(), "and still told");
 }
 
-// covers: B7a
 #[test]
 fn a_policy_that_a_jump_of_the_clock_has_ended_decides_again_although_the_server_has_nothing_new() {
     let server = with_5();
@@ -221,7 +216,6 @@ fn a_policy_that_a_jump_of_the_clock_has_ended_decides_again_although_the_server
     server.until_active(5);
 }
 
-// covers: B7a
 #[test]
 fn a_server_that_is_slow_or_away_changes_nothing() {
     let server = with_5();

@@ -155,7 +155,6 @@ fn named(ca: &DevCa, dns: &str) -> Issued {
     ca.issue(&id, dns, Duration::from_secs(3600)).expect("issued")
 }
 
-// covers: B7a
 #[test]
 fn over_https_only_a_server_that_the_named_ca_vouches_for_is_asked() {
     let (ca, stranger) = (DevCa::generate().expect("a CA"), DevCa::generate().expect("a CA"));
@@ -173,7 +172,6 @@ fn over_https_only_a_server_that_the_named_ca_vouches_for_is_asked() {
     asking.until("the bundle is active", |asking| asking.node.active() == Some(5));
 }
 
-// covers: B7a
 #[test]
 fn a_bundle_comes_over_plain_http_on_loopback() {
     let server = Server::start(None, Duration::ZERO);
@@ -182,7 +180,6 @@ fn a_bundle_comes_over_plain_http_on_loopback() {
     asking.until("the bundle is active", |asking| asking.node.active() == Some(5));
 }
 
-// covers: B7a
 #[test]
 fn a_bundle_that_drips_is_given_up_at_its_deadline() {
     let server = Server::start(None, Duration::from_millis(100));

@@ -47,7 +47,6 @@ fn assert_mistakes(text: &str, wanted: &[(&str, &str)]) {
     assert_eq!(got.len(), wanted.len(), "more was reported than expected:\n{}", got.join("\n"));
 }
 
-// covers: A12
 #[test]
 fn fifteen_mistakes_in_one_file_are_all_reported_with_place_and_remedy() {
     let text = r#"[node]
@@ -102,7 +101,6 @@ socket = "admin.sock"
     assert_mistakes(text, &wanted);
 }
 
-// covers: A12
 #[test]
 fn an_empty_file_names_every_section_that_is_needed() {
     let got = mistakes("");
@@ -112,7 +110,6 @@ fn an_empty_file_names_every_section_that_is_needed() {
     assert_eq!(got.len(), 7, "{got:?}");
 }
 
-// covers: A12
 #[test]
 fn broken_toml_is_reported_with_the_mistakes_of_other_lines_but_without_guesses() {
     let text = "[node]\nid = node-1\nslot = 7\n[policy\nbundle = 'b'\n[guests]\nroot = 1\n";
@@ -123,7 +120,6 @@ fn broken_toml_is_reported_with_the_mistakes_of_other_lines_but_without_guesses(
     assert!(!got.iter().any(|line| line.contains("is missing")), "a guess: {got:?}");
 }
 
-// covers: A6 A12
 #[test]
 fn what_is_only_for_a_lab_is_refused_in_production() {
     let lab = "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n[interception]\nlifetime = \"5m\"\n";
@@ -163,7 +159,6 @@ fn keys_without_a_meaning_are_refused_not_ignored() {
     assert_eq!(got.len(), 3, "{got:?}");
 }
 
-// covers: E7a
 #[test]
 fn a_dedicated_instance_names_a_workload_that_there_can_be() {
     let dedicated = |workload: &str| GOOD.replace("[node]\n", &format!("[node]\ndedicated = \"{workload}\"\n"));
@@ -198,7 +193,6 @@ fn hosts_must_be_names_with_addresses() {
     assert!(got.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")), "{got:?}");
 }
 
-// covers: A13
 #[test]
 fn a_short_file_is_enough_and_its_paths_are_relative_to_it() {
     let config = parse(GOOD).expect("no mistakes");
@@ -291,8 +285,6 @@ fn the_decision_log_in_opas_form_is_another_file_and_a_budget_is_a_number() {
     assert!(config.audit.opa_file.is_none() && config.audit.denials_per_second > 0 && config.policy.min_serial == 0);
 }
 
-// covers: C2f
-// covers: C1b
 #[test]
 fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
     let with = |identity: &str, more: &str| {
@@ -344,7 +336,6 @@ fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
     assert_eq!(config.certificates.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 }
 
-// covers: C6c
 #[test]
 fn an_issuer_of_tokens_must_say_whom_they_are_for_and_how_they_are_signed() {
     let good = "[[tokens]]\nissuer = \"https://i.test\"\naudiences = [\"a\"]\njwks = \"jwks.json\"\nalgorithms = [\"ES256\"]\n";
@@ -383,7 +374,6 @@ fn an_issuer_of_tokens_must_say_whom_they_are_for_and_how_they_are_signed() {
     );
 }
 
-// covers: D11e
 #[test]
 fn proxies_and_their_use_are_checked_and_a_password_in_an_address_is_not_repeated() {
     let text = format!(
@@ -423,7 +413,6 @@ fn proxies_and_their_use_are_checked_and_a_password_in_an_address_is_not_repeate
     assert_eq!(["x.a.test", "b.test", "ab.test", "11.0.0.1"].map(is_direct), [false; 4]);
 }
 
-// covers: A12
 #[test]
 fn a_name_server_on_port_0_and_routes_for_loopback_are_mistakes() {
     let text = format!(

@@ -17,7 +17,6 @@ fn me() -> u32 {
     nix::unistd::getuid().as_raw()
 }
 
-// covers: F2c
 #[tokio::test]
 async fn a_snapshot_that_is_cut_in_the_middle_changes_nothing_and_the_next_one_counts() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -46,7 +45,6 @@ async fn a_snapshot_that_is_cut_in_the_middle_changes_nothing_and_the_next_one_c
     assert_eq!((node.diary.lines(), node.table.load().len()), (diary, 1));
 }
 
-// covers: F2c
 #[tokio::test]
 async fn fields_that_this_build_does_not_know_change_nothing() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -58,7 +56,6 @@ async fn fields_that_this_build_does_not_know_change_nothing() {
     until("a serves", || node.endpoint("a").stage() == Stage::Serving).await;
 }
 
-// covers: F2c
 #[tokio::test]
 async fn what_is_said_twice_is_done_once() {
     let mut novalet = FakeNovalet::start();
@@ -82,7 +79,6 @@ async fn what_is_said_twice_is_done_once() {
     assert_eq!(node.diary.lines().iter().filter(ends).count(), 1);
 }
 
-// covers: F2d
 #[tokio::test(start_paused = true)]
 async fn a_node_agent_that_is_away_for_an_hour_is_not_missed() {
     let node = Node::start();
@@ -116,7 +112,6 @@ async fn a_node_agent_that_is_away_for_an_hour_is_not_missed() {
     drop(connection);
 }
 
-// covers: F2c
 #[tokio::test]
 async fn the_second_owner_of_an_address_is_not_touched_by_the_removal_of_the_first() {
     let mut novalet = FakeNovalet::start();

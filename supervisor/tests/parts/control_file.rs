@@ -21,7 +21,6 @@ endpoints:
 
 #[tokio::test]
 async fn a_broken_file_changes_nothing_and_a_mended_one_is_followed() {
-    // covers: A13, A12
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
     std::fs::write(&path, ONE).expect("writable");
@@ -48,7 +47,6 @@ async fn a_broken_file_changes_nothing_and_a_mended_one_is_followed() {
     watcher.abort();
 }
 
-// covers: C11b
 #[tokio::test]
 async fn a_drain_waits_for_connections_that_were_accepted_and_are_not_counted_yet() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -83,7 +81,6 @@ async fn serving(path: &std::path::Path, node: &Node) -> tokio::task::JoinHandle
 
 #[tokio::test]
 async fn half_a_file_that_is_valid_by_itself_ends_no_endpoint() {
-    // covers: A12
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
     let node = Node::start();
@@ -103,7 +100,6 @@ async fn half_a_file_that_is_valid_by_itself_ends_no_endpoint() {
 
 #[tokio::test]
 async fn a_pipe_or_a_device_in_place_of_the_file_stops_nothing() {
-    // covers: A12
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
     let node = Node::start();

@@ -179,7 +179,6 @@ async fn live(acts: Vec<Act>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: F1b, F1c, F1d
     #[test]
     fn whatever_happens_nothing_stale_serves_nothing_is_left_and_what_did_not_change_goes_on(
         acts in prop::collection::vec(act(), 0..40),

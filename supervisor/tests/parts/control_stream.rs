@@ -46,7 +46,6 @@ pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
 
 #[tokio::test]
 async fn a_socket_of_somebody_else_gets_no_hello() {
-    // covers: A2
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).expect("ours");
@@ -66,7 +65,6 @@ async fn a_socket_of_somebody_else_gets_no_hello() {
 
 #[tokio::test]
 async fn the_first_acknowledgement_introduces_the_instance() {
-    // covers: A2
     let mut novalet = FakeNovalet::start();
     let node = Node::start();
     node.call(&novalet.socket, me());
@@ -75,7 +73,6 @@ async fn the_first_acknowledgement_introduces_the_instance() {
     assert_eq!(hello.dedicated_workload, "");
 }
 
-// covers: E7a
 #[tokio::test]
 async fn the_shared_instance_asks_for_no_svid_of_a_dedicated_pod_and_lets_one_go_that_becomes_dedicated() {
     let dedicated = |row: proto::Endpoint| proto::Endpoint { isolation: "dedicated".into(), ..row };
@@ -95,7 +92,6 @@ async fn the_shared_instance_asks_for_no_svid_of_a_dedicated_pod_and_lets_one_go
     assert!(node.diary.has("route- 10.64.3.12"), "the other instance can have the address");
 }
 
-// covers: E7a
 #[tokio::test]
 async fn a_dedicated_instance_says_whose_it_is_and_asks_for_no_other_svid() {
     let mut novalet = FakeNovalet::start();
@@ -118,7 +114,6 @@ async fn a_dedicated_instance_says_whose_it_is_and_asks_for_no_other_svid() {
     assert_eq!(node.asked.lines(), ["spiffe://dev.invalid/t/t/w/x of a"]);
 }
 
-// covers: A12e
 #[tokio::test]
 async fn an_operator_is_told_as_long_as_there_is_no_stream() {
     let (node, novalet, session) = with(Vec::new()).await;
@@ -130,7 +125,6 @@ async fn an_operator_is_told_as_long_as_there_is_no_stream() {
 
 #[tokio::test]
 async fn every_revision_is_acknowledged_also_one_that_holds_only_refusals() {
-    // covers: A2
     let mut bad = endpoint("a", 1, 11, State::Ready);
     bad.backend = Some(proto::endpoint::Backend::VsockCid(2));
     let (_node, _novalet, mut session) = with(vec![bad]).await;
@@ -141,7 +135,6 @@ async fn every_revision_is_acknowledged_also_one_that_holds_only_refusals() {
 
 #[tokio::test]
 async fn caps_and_rates_are_divided_by_the_instances_that_novalet_says_live() {
-    // covers: C9e
     let limits =
         proto::Limits { max_connections: 6, max_handshakes: 16, connections_per_second: 2, ..proto::Limits::default() };
     let row = || proto::Endpoint { limits: Some(limits), ..endpoint("a", 1, 11, State::Ready) };
@@ -167,7 +160,6 @@ async fn caps_and_rates_are_divided_by_the_instances_that_novalet_says_live() {
 
 #[tokio::test]
 async fn a_stream_that_breaks_its_rules_is_ended_and_called_again() {
-    // covers: A2
     let mut novalet = FakeNovalet::start();
     let node = Node::start();
     node.call(&novalet.socket, me());
@@ -185,7 +177,6 @@ async fn a_stream_that_breaks_its_rules_is_ended_and_called_again() {
 
 #[tokio::test]
 async fn nobody_may_call_in_before_ready_and_everything_is_prepared_by_then() {
-    // covers: A8
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Pending)]).await;
     let status = session.phase("a", 1, Phase::Healthy).await;
     assert_eq!(status.reason, "waiting_for_order");
@@ -202,7 +193,6 @@ async fn nobody_may_call_in_before_ready_and_everything_is_prepared_by_then() {
 
 #[tokio::test]
 async fn an_endpoint_waits_for_an_app_that_answers_and_a_policy_that_knows_it() {
-    // covers: A2
     let mut novalet = FakeNovalet::start();
     let node = Node::start();
     node.plane.set_health("a", Err(Reason::GuestRefused));
@@ -218,7 +208,6 @@ async fn an_endpoint_waits_for_an_app_that_answers_and_a_policy_that_knows_it() 
     session.phase("a", 1, Phase::Serving).await;
 }
 
-// covers: E4a
 #[tokio::test]
 async fn an_endpoint_without_an_svid_waits_says_for_what_and_then_that_it_is_late() {
     let mut novalet = FakeNovalet::start();
@@ -245,7 +234,6 @@ async fn an_endpoint_without_an_svid_waits_says_for_what_and_then_that_it_is_lat
 
 #[tokio::test]
 async fn an_unhealthy_app_is_reported_and_keeps_its_listeners() {
-    // covers: A2
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
     node.plane.set_health("a", Err(Reason::GuestRefused));
@@ -260,7 +248,6 @@ async fn an_unhealthy_app_is_reported_and_keeps_its_listeners() {
 
 #[tokio::test]
 async fn an_older_generation_is_refused_and_changes_nothing() {
-    // covers: A2
     let (node, _novalet, mut session) = with(vec![endpoint("a", 7, 11, State::Ready)]).await;
     session.phase("a", 7, Phase::Serving).await;
     session.send(Op::Upsert(endpoint("a", 6, 12, State::Ready))).await;
@@ -274,7 +261,6 @@ async fn an_older_generation_is_refused_and_changes_nothing() {
 
 #[tokio::test]
 async fn a_newer_generation_cuts_the_old_ones_connections_before_it_is_ready() {
-    // covers: A2
     let (node, _novalet, mut session) = with(vec![endpoint("a", 7, 11, State::Ready)]).await;
     session.phase("a", 7, Phase::Serving).await;
     let old = node.endpoint("a");
@@ -295,7 +281,6 @@ async fn a_newer_generation_cuts_the_old_ones_connections_before_it_is_ready() {
 
 #[tokio::test]
 async fn two_endpoints_with_one_address_refuse_the_later_until_the_first_is_gone() {
-    // covers: A2
     let mut rival = endpoint("b", 1, 12, State::Ready);
     rival.workload_ip = String::from("10.64.3.11");
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready), rival]).await;
@@ -309,7 +294,6 @@ async fn two_endpoints_with_one_address_refuse_the_later_until_the_first_is_gone
 
 #[tokio::test]
 async fn a_drain_stops_listening_then_waits_for_connections_then_removes_the_route() {
-    // covers: A8
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
@@ -334,7 +318,6 @@ async fn a_drain_stops_listening_then_waits_for_connections_then_removes_the_rou
     until("forgotten", || node.table.load().is_empty()).await;
 }
 
-// covers: E1d
 #[tokio::test]
 async fn a_source_follows_an_endpoint_until_what_it_drains_has_ended() {
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready)]).await;
@@ -368,7 +351,6 @@ async fn a_drain_that_takes_too_long_cuts_what_is_open_and_says_how_much() {
     assert_eq!((status.open_connections, status.reason.as_str()), (1, "drain_timeout"));
 }
 
-// covers: L16a
 #[tokio::test]
 async fn a_remove_waits_for_nothing_also_in_the_middle_of_a_drain() {
     for drains_first in [false, true] {
@@ -392,7 +374,6 @@ async fn a_remove_waits_for_nothing_also_in_the_middle_of_a_drain() {
     }
 }
 
-// covers: L16a
 #[tokio::test]
 async fn a_remove_is_answered_also_when_it_crosses_the_end_of_a_drain() {
     let node = Node::start();
@@ -411,7 +392,6 @@ async fn a_remove_is_answered_also_when_it_crosses_the_end_of_a_drain() {
 
 #[tokio::test]
 async fn while_novalet_is_away_everything_is_served_and_its_return_changes_nothing() {
-    // covers: A2
     let dir = tempfile::tempdir().expect("a folder");
     let socket = dir.path().join("novalet.sock");
     let mut novalet = FakeNovalet::start_at(socket.clone());
@@ -434,7 +414,6 @@ async fn while_novalet_is_away_everything_is_served_and_its_return_changes_nothi
 
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
     session.phase("a", 1, Phase::Serving).await;
-    // covers: A2
     session.phase("b", 1, Phase::Drained).await;
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("a")), "the same endpoint, with its connections");
     assert_eq!(a.open_connections(), 1);
@@ -445,7 +424,6 @@ async fn while_novalet_is_away_everything_is_served_and_its_return_changes_nothi
 
 #[tokio::test]
 async fn a_lost_guest_is_suspended_until_a_newer_generation_comes() {
-    // covers: A2
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
     let a = node.endpoint("a");
@@ -463,7 +441,6 @@ async fn a_lost_guest_is_suspended_until_a_newer_generation_comes() {
 
 #[tokio::test]
 async fn a_guest_that_is_gone_without_a_word_is_lost_once_it_was_there() {
-    // covers: A2
     let portless = proto::Endpoint { ports: Vec::new(), ..endpoint("c", 1, 13, State::Ready) };
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready), portless]).await;
     session.phase("a", 1, Phase::Serving).await;
@@ -486,7 +463,6 @@ async fn a_guest_that_is_gone_without_a_word_is_lost_once_it_was_there() {
 
 #[tokio::test]
 async fn ports_come_and_go_in_place() {
-    // covers: A2
     let (node, _novalet, mut session) = with(vec![endpoint("a", 1, 11, State::Ready)]).await;
     session.phase("a", 1, Phase::Serving).await;
     let mut changed = endpoint("a", 1, 11, State::Ready);
@@ -499,7 +475,6 @@ async fn ports_come_and_go_in_place() {
 
 #[tokio::test]
 async fn an_endpoint_without_guest_waits_for_it() {
-    // covers: A2
     let mut early = endpoint("a", 1, 11, State::Pending);
     early.backend = None;
     let (node, _novalet, mut session) = with(vec![early]).await;

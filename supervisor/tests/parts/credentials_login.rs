@@ -64,7 +64,6 @@ impl IdentitySource for Tokens {
     }
 }
 
-// covers: E8c
 #[test]
 fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_after_a_panic() {
     // Below those that connections get, so that it stays free until Vault listens.
@@ -125,7 +124,6 @@ fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_a
     });
 }
 
-// covers: E8c
 #[tokio::test]
 async fn no_token_is_sent_to_a_socket_that_somebody_else_serves() {
     let (dir, shared) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));

@@ -43,7 +43,6 @@ fn ask(decider: &Decider, sink: &Arc<AuditSink>) -> Result<Permit, Reason> {
     decider.decide(input, &mut record)
 }
 
-// covers: A9d
 #[test]
 fn nothing_is_granted_while_nobody_can_write_it_down() {
     let node = Node::start();
@@ -57,7 +56,6 @@ fn nothing_is_granted_while_nobody_can_write_it_down() {
     assert_eq!(ask(&decider, &sink).err(), Some(Reason::AuditUnavailable));
 }
 
-// covers: A5c
 #[test]
 fn a_permit_ends_with_the_rule_that_gave_it() {
     let node = Node::start();

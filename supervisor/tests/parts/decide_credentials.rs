@@ -55,7 +55,6 @@ fn asked(rules: &NodeData, input: Input) -> (Option<Reason>, Value) {
     (refused, serde_json::from_str(line.trim()).expect("one line"))
 }
 
-// covers: B1h, D17l
 #[test]
 fn a_credential_goes_nowhere_that_its_declaration_does_not_list() {
     for hosts in [json!(["other.example"]), json!([]), json!(["*.example"]), json!(["example"])] {
@@ -68,7 +67,6 @@ fn a_credential_goes_nowhere_that_its_declaration_does_not_list() {
     assert_eq!(line["detail"], "credential_missing", "where it may go, this is no reason against it: {line}");
 }
 
-// covers: D9l
 #[test]
 fn a_credential_goes_with_nothing_but_requests_over_tls() {
     let good = rules(&json!(["pay.example"]));

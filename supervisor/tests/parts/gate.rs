@@ -1,6 +1,5 @@
 //! The gate on raw bytes (numbers in the names are items of the check list of request smuggling), and around a stream with hyper
 //! behind it.
-// covers: A7a (request gate)
 
 mod agreement;
 mod answers;

@@ -105,8 +105,6 @@ async fn pending(svids: &mut Subscription, part: &str) -> String {
     }
 }
 
-// covers: E1a
-// covers: E3
 #[tokio::test]
 async fn a_workload_gets_its_own_svid_whatever_stands_beside_it_and_each_rotation() {
     let stage = Stage::new();
@@ -131,9 +129,6 @@ async fn a_workload_gets_its_own_svid_whatever_stands_beside_it_and_each_rotatio
     assert_eq!(stage.agent.calls(), 1, "one stream brings them all");
 }
 
-// covers: E1a
-// covers: E3
-// covers: E4a
 #[tokio::test]
 async fn no_endpoint_ever_gets_anothers_svid() {
     let stage = Stage::new();
@@ -170,8 +165,6 @@ async fn no_endpoint_ever_gets_anothers_svid() {
     assert!(matches!(&*foreign.borrow(), SvidState::Pending(why) if why.contains("other.test")));
 }
 
-// covers: E1b
-// covers: E3
 #[tokio::test]
 async fn an_entry_that_is_deleted_takes_the_svid_back_and_no_neighbours() {
     // Nobody waits for an agent that has been there all the time.
@@ -189,7 +182,6 @@ async fn an_entry_that_is_deleted_takes_the_svid_back_and_no_neighbours() {
     assert!(!b.has_changed().expect("the source lives"));
 }
 
-// covers: E1f
 #[tokio::test]
 async fn an_svid_that_the_agent_replaces_is_not_taken_back_and_no_federated_domain_is() {
     let stage = Stage::with(HOUR);
@@ -218,7 +210,6 @@ async fn an_svid_that_the_agent_replaces_is_not_taken_back_and_no_federated_doma
     assert!(!trusted.has_changed().expect("the source lives"));
 }
 
-// covers: E1b
 #[tokio::test]
 async fn an_entry_that_is_deleted_while_the_agent_signs_for_another_one_takes_the_svid_back_a_little_later() {
     let stage = Stage::with(Duration::from_millis(50));
@@ -231,7 +222,6 @@ async fn an_entry_that_is_deleted_while_the_agent_signs_for_another_one_takes_th
     ready(&mut svids).await;
 }
 
-// covers: E1b
 #[tokio::test]
 async fn an_entry_that_is_deleted_after_the_end_of_its_svid_takes_it_back_as_well() {
     let stage = Stage::new();
@@ -248,8 +238,6 @@ async fn an_entry_that_is_deleted_after_the_end_of_its_svid_takes_it_back_as_wel
     reach(&mut svids, |state| matches!(state, SvidState::Revoked(_))).await;
 }
 
-// covers: E3
-// covers: E9a
 #[tokio::test]
 async fn an_svid_out_of_its_time_waits_for_it_and_the_old_one_serves_meanwhile() {
     let stage = Stage::new();
@@ -270,7 +258,6 @@ async fn an_svid_out_of_its_time_waits_for_it_and_the_old_one_serves_meanwhile()
     assert!(matches!(kept, SvidState::Ready { svid, .. } if svid.serial == good.serial));
 }
 
-// covers: E3
 #[tokio::test]
 async fn an_svid_that_was_refused_is_asked_for_again_when_our_own_roots_change_and_no_others() {
     let stage = Stage::timed(SpireTiming { first_retry: HOUR, last_retry: HOUR, ..SpireTiming::default() });
@@ -295,8 +282,6 @@ async fn an_svid_that_was_refused_is_asked_for_again_when_our_own_roots_change_a
     assert_eq!(asked.iter().filter(|selectors| **selectors == selector("a")).count(), 2, "{asked:?}");
 }
 
-// covers: E3
-// covers: E9a
 #[tokio::test]
 async fn of_two_entries_for_one_id_the_svid_that_lasts_longest_counts() {
     let stage = Stage::new();
@@ -314,7 +299,6 @@ async fn of_two_entries_for_one_id_the_svid_that_lasts_longest_counts() {
     assert_eq!(ready(&mut svids).await.certified_key.cert, long.chain);
 }
 
-// covers: E9a
 #[tokio::test]
 async fn a_chain_that_no_peer_would_read_replaces_no_good_svid() {
     let stage = Stage::new();
@@ -329,7 +313,6 @@ async fn a_chain_that_no_peer_would_read_replaces_no_good_svid() {
     assert!(matches!(kept, SvidState::Ready { svid, .. } if svid.serial == good.serial));
 }
 
-// covers: E9a
 #[tokio::test]
 async fn an_svid_of_many_kilobytes_under_an_intermediate_is_taken_with_its_chain() {
     let stage = Stage::new();
@@ -351,8 +334,6 @@ async fn an_svid_of_many_kilobytes_under_an_intermediate_is_taken_with_its_chain
     assert_eq!(ready(&mut stage.subscribe("a")).await.certified_key.cert.len(), 2);
 }
 
-// covers: E1c
-// covers: E3
 #[tokio::test]
 async fn while_the_agent_is_away_svids_and_roots_stay_and_afterwards_everything_is_followed() {
     let stage = Stage::new();
@@ -382,7 +363,6 @@ async fn while_the_agent_is_away_svids_and_roots_stay_and_afterwards_everything_
     nova_harness::until("nothing is warned of", || stage.source.warnings().is_empty());
 }
 
-// covers: E1c
 #[tokio::test]
 async fn an_agent_that_starts_without_its_entries_is_not_believed_at_once() {
     let stage = Stage::with(Duration::from_secs(3600));
@@ -416,7 +396,6 @@ async fn an_agent_that_starts_without_its_entries_is_not_believed_at_once() {
     reach(&mut svids, |state| matches!(state, SvidState::Revoked(_))).await;
 }
 
-// covers: E3
 #[tokio::test]
 async fn an_agent_that_refuses_breaks_off_or_says_nothing_holds_up_nobody_else() {
     let stage = Stage::new();
@@ -444,7 +423,6 @@ async fn an_agent_that_refuses_breaks_off_or_says_nothing_holds_up_nobody_else()
     ready(&mut half).await;
 }
 
-// covers: E3
 #[tokio::test]
 async fn an_agent_that_says_nothing_is_asked_anew() {
     let (silence, first_retry) = (Duration::from_millis(50), Duration::from_millis(5));
@@ -460,8 +438,6 @@ async fn an_agent_that_says_nothing_is_asked_anew() {
     tokio::time::timeout(PATIENCE, asked_anew).await.expect("asked anew");
 }
 
-// covers: E1a
-// covers: E3
 #[tokio::test]
 async fn thousands_of_workloads_share_one_connection() {
     const MANY: usize = 2000;
@@ -480,7 +456,6 @@ async fn thousands_of_workloads_share_one_connection() {
     ready(&mut stage.subscribe("a")).await;
 }
 
-// covers: E1d
 #[tokio::test]
 async fn roots_are_followed_and_another_domain_counts_while_a_workload_is_federated_with_it() {
     let stage = Stage::new();
@@ -519,7 +494,6 @@ async fn roots_are_followed_and_another_domain_counts_while_a_workload_is_federa
     stage.trusted(|trusted| trusted.own().to_pem() == next.certificate_pem()).await;
 }
 
-// covers: E1e
 #[tokio::test]
 async fn keys_of_tokens_are_followed_and_the_supervisor_gets_a_token_of_its_own() {
     let stage = Stage::new();

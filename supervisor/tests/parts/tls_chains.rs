@@ -24,7 +24,6 @@ fn junk(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static>>); 4
     ]
 }
 
-// covers: C2i
 #[tokio::test]
 async fn nothing_that_a_revoked_caller_sends_along_lets_it_in() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -40,7 +39,6 @@ async fn nothing_that_a_revoked_caller_sends_along_lets_it_in() {
     }
 }
 
-// covers: C2i
 #[test]
 fn nothing_that_a_peer_has_sent_along_keeps_it_connected() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -63,7 +61,6 @@ fn nothing_that_a_peer_has_sent_along_keeps_it_connected() {
     }
 }
 
-// covers: C2b
 #[test]
 fn a_connected_peer_outlives_the_cas_above_it_and_not_the_trust_in_them() {
     let own = Ca::new("own");
@@ -100,7 +97,6 @@ fn crowded(root: &Ca, id: &str) -> Credential {
     leaf
 }
 
-// covers: C2i
 #[tokio::test]
 async fn an_honest_chain_is_found_in_a_crowd_of_cas_with_its_cas_name() {
     let (own, partner) = (Ca::new("ca"), Ca::new("ca"));
@@ -111,7 +107,6 @@ async fn an_honest_chain_is_found_in_a_crowd_of_cas_with_its_cas_name() {
     assert_eq!(handshake_external(&ExternalRoots::Custom(own.roots()), crowded(&own, X)).await, Ok(()));
 }
 
-// covers: C2i
 #[tokio::test]
 async fn an_honest_chain_is_found_among_all_certificates_that_its_cas_ever_had() {
     let (old, new) = (Ca::new("old root"), Ca::new("new root"));
@@ -140,7 +135,6 @@ async fn an_honest_chain_is_found_among_all_certificates_that_its_cas_ever_had()
     }
 }
 
-// covers: C2k
 #[tokio::test]
 async fn a_peer_below_two_external_cas_is_one_of_the_first_by_name() {
     let (own, root) = (Ca::new("own"), Ca::new("root"));
@@ -153,7 +147,6 @@ async fn a_peer_below_two_external_cas_is_one_of_the_first_by_name() {
     }
 }
 
-// covers: C2i
 #[tokio::test]
 async fn a_search_among_the_cas_of_a_stranger_is_given_up() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));

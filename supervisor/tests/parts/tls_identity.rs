@@ -45,7 +45,6 @@ fn text(error: &dyn Error) -> String {
     text
 }
 
-// covers: A6
 #[test]
 fn the_dev_source_refuses_to_exist_outside_dev_mode() {
     let ca = DevCa::generate().expect("a CA");
@@ -54,7 +53,6 @@ fn the_dev_source_refuses_to_exist_outside_dev_mode() {
     assert!(error.to_string().contains("set [identity] to files"), "{error}");
 }
 
-// covers: A6
 #[test]
 fn the_dev_source_issues_nothing_but_the_endpoints_own_dev_identity() {
     let source = DevSource::new(true, DevCa::generate().expect("a CA")).expect("dev mode");
@@ -68,7 +66,6 @@ fn the_dev_source_issues_nothing_but_the_endpoints_own_dev_identity() {
     }
 }
 
-// covers: A6, C12c
 #[test]
 fn an_svid_names_the_key_of_its_ca_as_the_ca_itself_does() {
     let lab = DevCa::generate().expect("a CA");
@@ -97,7 +94,6 @@ fn an_svid_names_the_key_of_its_ca_as_the_ca_itself_does() {
     }
 }
 
-// covers: A6
 #[test]
 fn a_handed_over_ca_that_is_none_is_refused_with_what_to_do() {
     let (ca, other) = (DevCa::generate().expect("a CA"), DevCa::generate().expect("a CA"));
@@ -124,7 +120,6 @@ fn a_handed_over_ca_that_is_none_is_refused_with_what_to_do() {
     }
 }
 
-// covers: A6
 #[tokio::test]
 async fn a_ca_read_from_a_descriptor_issues_svids_that_peers_accept() {
     let lab = DevCa::generate().expect("a CA");
@@ -151,7 +146,6 @@ async fn a_ca_read_from_a_descriptor_issues_svids_that_peers_accept() {
     assert!(connect(&server, &raw).await.server.is_ok());
 }
 
-// covers: A6
 #[test]
 fn a_dev_svid_has_the_form_that_strict_parsers_demand() {
     use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -176,7 +170,6 @@ fn a_dev_svid_has_the_form_that_strict_parsers_demand() {
     assert!(leaf.validity().not_before.timestamp() <= leaf.validity().not_after.timestamp() - 3659);
 }
 
-// covers: A6
 #[test]
 fn no_text_form_of_an_svid_shows_its_key() {
     let ca = DevCa::generate().expect("a CA");
@@ -198,7 +191,6 @@ fn no_text_form_of_an_svid_shows_its_key() {
     assert!(!shown.to_lowercase().contains("key:"), "{shown}");
 }
 
-// covers: A6
 #[test]
 fn dev_identities_are_refused_by_the_files_source() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -211,7 +203,6 @@ fn dev_identities_are_refused_by_the_files_source() {
     assert!(error.to_string().contains("`trust_domain: nova.test` above the placements"), "{error}");
 }
 
-// covers: A13
 #[test]
 fn a_pair_on_disk_that_peers_would_refuse_is_refused_at_load() {
     let ca = Ca::new("own");
@@ -240,7 +231,6 @@ fn a_pair_on_disk_that_peers_would_refuse_is_refused_at_load() {
     }
 }
 
-// covers: A13
 #[test]
 fn a_key_that_is_not_the_certificates_is_refused() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -252,7 +242,6 @@ fn a_key_that_is_not_the_certificates_is_refused() {
     assert!(error.to_string().contains("replace both files together"), "{error}");
 }
 
-// covers: A13
 #[test]
 fn a_key_that_others_may_read_is_refused_also_behind_a_link() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -274,7 +263,6 @@ fn a_key_that_others_may_read_is_refused_also_behind_a_link() {
     open(dir.path()).read(&request(X, "x")).expect("now it is private");
 }
 
-// covers: A13
 #[test]
 fn what_is_not_a_small_regular_file_is_neither_read_nor_waited_for() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -294,7 +282,6 @@ fn what_is_not_a_small_regular_file_is_neither_read_nor_waited_for() {
     assert!(text(&missing).contains("check that it exists"), "{}", text(&missing));
 }
 
-// covers: A13
 #[test]
 fn a_failed_reload_keeps_everything_and_names_everything() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -318,7 +305,6 @@ fn a_failed_reload_keeps_everything_and_names_everything() {
     assert_eq!(source.trust_bundles().borrow().own().fingerprint(), roots);
 }
 
-// covers: L15b, S3
 #[test]
 fn one_workloads_pair_is_no_matter_of_another_and_is_followed_from_none_to_one() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -337,7 +323,6 @@ fn one_workloads_pair_is_no_matter_of_another_and_is_followed_from_none_to_one()
     assert!(source.reload(Why::Changed), "nobody misses one any more");
 }
 
-// covers: L15b, S3
 #[tokio::test]
 async fn a_pair_that_is_not_valid_yet_is_in_force_once_it_is_though_no_file_changes() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -357,7 +342,6 @@ async fn a_pair_that_is_not_valid_yet_is_in_force_once_it_is_though_no_file_chan
     following.abort();
 }
 
-// covers: A13
 #[test]
 fn replaced_files_are_in_force_after_a_reload_also_by_a_kubernetes_link_swap() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -386,7 +370,6 @@ fn replaced_files_are_in_force_after_a_reload_also_by_a_kubernetes_link_swap() {
     assert_eq!(source.trust_bundles().borrow().own().fingerprint(), new.roots().fingerprint());
 }
 
-// covers: A7c
 #[test]
 fn roots_that_are_none_and_cas_that_are_two_are_refused() {
     let (ca, other) = (Ca::new("own"), Ca::new("other"));

@@ -44,7 +44,6 @@ fn naming(own: &Ca, partner: &Ca) -> TrustBundles {
     bundles(own, &[("partner-ca", partner)]).with_names_of(BTreeSet::from(["partner-ca".to_owned()]))
 }
 
-// covers: C2c
 #[tokio::test]
 async fn a_certificate_without_a_spiffe_id_is_nobody_unless_rules_name_peers_of_its_ca() {
     let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
@@ -61,7 +60,6 @@ async fn a_certificate_without_a_spiffe_id_is_nobody_unless_rules_name_peers_of_
     assert_eq!(ask(&own, naming(&own, &partner), ours).await, Err(HandshakeFailure::UnknownIssuer));
 }
 
-// covers: C2c
 #[tokio::test]
 async fn a_named_peer_keeps_the_rules_of_a_leaf() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -95,7 +93,6 @@ async fn a_named_peer_keeps_the_rules_of_a_leaf() {
     }
 }
 
-// covers: C2c
 #[tokio::test]
 async fn a_named_peer_has_its_names_and_no_id() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -119,7 +116,6 @@ fn federation(own: &Ca, domain: &str, roots: &Ca, external: &[(&str, &Ca)]) -> T
     bundles(own, external).with_federated(BTreeMap::from([(domain.to_owned(), federated)]))
 }
 
-// covers: C2f
 #[tokio::test]
 async fn an_id_of_a_federated_domain_counts_only_under_that_domains_bundle() {
     let (own, partner, fed) = (Ca::new("own"), Ca::new("partner"), Ca::new("fed"));
@@ -154,7 +150,6 @@ pub(crate) fn soon() -> SystemTime {
     SystemTime::now() + Duration::from_secs(3600)
 }
 
-// covers: C2d
 #[tokio::test]
 async fn a_revoked_certificate_is_refused_and_only_that_one() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -168,7 +163,6 @@ async fn a_revoked_certificate_is_refused_and_only_that_one() {
     assert!(ask(&own, bundles(), partner.issue(PARTNER)).await.is_ok());
 }
 
-// covers: C2d
 #[tokio::test]
 async fn a_revoked_intermediate_takes_everybody_below_with_it() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -181,7 +175,6 @@ async fn a_revoked_intermediate_takes_everybody_below_with_it() {
     assert_eq!(ask(&own, bundles, leaf).await, Err(HandshakeFailure::PeerRevoked));
 }
 
-// covers: C2d
 #[tokio::test]
 async fn a_list_that_another_key_signed_vouches_for_nobody() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -191,7 +184,6 @@ async fn a_list_that_another_key_signed_vouches_for_nobody() {
     assert_eq!(ask(&own, bundles, own.issue(X)).await, Err(HandshakeFailure::RevocationUnknown));
 }
 
-// covers: C2h
 #[tokio::test]
 async fn two_cas_of_one_name_have_a_list_each_and_both_count() {
     // Our own CA of last year and that of today, and a partner that calls itself the same.
@@ -217,7 +209,6 @@ async fn two_cas_of_one_name_have_a_list_each_and_both_count() {
     assert!(ask(&own, bundles(), partner.issue(PARTNER)).await.is_ok());
 }
 
-// covers: C2h
 #[tokio::test]
 async fn what_any_list_of_a_ca_takes_back_is_taken_back() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -233,7 +224,6 @@ async fn what_any_list_of_a_ca_takes_back_is_taken_back() {
     assert_eq!(ask(&own, with_crls(&own, &partner, &many, DAY), last).await, Err(HandshakeFailure::PeerRevoked));
 }
 
-// covers: C2h
 #[tokio::test]
 async fn a_ca_and_the_one_below_it_have_one_name_and_a_list_each() {
     let (own, partner) = (Ca::new("ca"), Ca::new("partner"));
@@ -252,7 +242,6 @@ async fn a_ca_and_the_one_below_it_have_one_name_and_a_list_each() {
     }
 }
 
-// covers: C2j
 #[tokio::test]
 async fn an_old_list_beside_the_one_that_replaces_it_says_nothing_more() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -271,7 +260,6 @@ async fn an_old_list_beside_the_one_that_replaces_it_says_nothing_more() {
     }
 }
 
-// covers: C2j
 #[tokio::test]
 async fn a_list_that_has_ended_is_not_replaced_by_an_older_one_that_is_good_for_longer() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -285,7 +273,6 @@ async fn a_list_that_has_ended_is_not_replaced_by_an_older_one_that_is_good_for_
     assert_eq!(ask(&own, bundles, bad).await, Err(HandshakeFailure::PeerRevoked));
 }
 
-// covers: C2j
 #[test]
 fn thousands_of_old_lists_cost_no_more_than_a_look_at_each() {
     let own = Ca::new("own");
@@ -299,7 +286,6 @@ fn thousands_of_old_lists_cost_no_more_than_a_look_at_each() {
     }
 }
 
-// covers: C2d
 #[tokio::test]
 async fn an_expired_list_is_used_for_its_grace_and_then_nobody_is_believed() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -314,7 +300,6 @@ async fn an_expired_list_is_used_for_its_grace_and_then_nobody_is_believed() {
     assert_eq!(ask(&own, over, late).await, Err(HandshakeFailure::RevocationUnknown));
 }
 
-// covers: C2d
 #[test]
 fn what_is_no_list_is_refused_as_a_whole() {
     let own = Ca::new("own");
@@ -327,7 +312,6 @@ fn what_is_no_list_is_refused_as_a_whole() {
     }
 }
 
-// covers: E6a
 #[test]
 fn a_connected_peer_whose_certificate_has_ended_or_not_begun_is_still_nobody_without_its_ca() {
     let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
@@ -349,7 +333,6 @@ fn a_connected_peer_whose_certificate_has_ended_or_not_begun_is_still_nobody_wit
     }
 }
 
-// covers: C2b
 #[test]
 fn a_connected_peer_is_asked_for_again_when_trust_changes() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));

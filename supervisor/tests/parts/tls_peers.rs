@@ -28,14 +28,12 @@ fn two_cas() -> (Ca, Ca) {
     (Ca::new("own"), Ca::new("partner"))
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_client_without_a_certificate_is_refused() {
     let (own, partner) = two_cas();
     assert_eq!(refusal_of(&own, &partner, None).await, HandshakeFailure::NoClientCert);
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_certificate_of_an_unknown_ca_is_refused_for_any_id() {
     let (own, partner) = two_cas();
@@ -45,7 +43,6 @@ async fn a_certificate_of_an_unknown_ca_is_refused_for_any_id() {
     }
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_ca_of_the_same_name_is_another_ca() {
     let (own, partner) = two_cas();
@@ -53,23 +50,18 @@ async fn a_ca_of_the_same_name_is_another_ca() {
     assert_eq!(refusal_of(&own, &partner, Some(stranger)).await, HandshakeFailure::UnknownIssuer);
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn a_partner_ca_that_signs_one_of_our_ids_is_refused() {
     let (own, partner) = two_cas();
     assert_eq!(refusal_of(&own, &partner, Some(partner.issue(X))).await, HandshakeFailure::OwnDomainFromForeignCa);
 }
 
-// covers: A7c
 #[tokio::test]
 async fn our_own_ca_vouches_for_no_other_domain() {
     let (own, partner) = two_cas();
     assert_eq!(refusal_of(&own, &partner, Some(own.issue(PARTNER))).await, HandshakeFailure::UnknownIssuer);
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn a_certificate_outside_its_time_is_refused() {
     let (own, partner) = two_cas();
@@ -82,7 +74,6 @@ async fn a_certificate_outside_its_time_is_refused() {
     assert_eq!(refusal_of(&own, &partner, Some(old)).await, HandshakeFailure::PeerExpired);
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_root_whose_time_is_over_vouches_for_nobody() {
     let (own, partner) = (Ca::new("own"), Ca::with("partner", expired));
@@ -90,8 +81,6 @@ async fn a_root_whose_time_is_over_vouches_for_nobody() {
     assert_eq!(refusal_of(&own, &partner, Some(fresh)).await, HandshakeFailure::PeerExpired);
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn a_ca_certificate_is_nobodys_own() {
     let (own, partner) = two_cas();
@@ -101,8 +90,6 @@ async fn a_ca_certificate_is_nobodys_own() {
     assert_eq!(refusal_of(&own, &partner, Some(ca)).await, HandshakeFailure::CaAsLeaf);
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn a_key_that_may_sign_certificates_or_not_handshakes_is_refused() {
     let (own, partner) = two_cas();
@@ -117,8 +104,6 @@ async fn a_key_that_may_sign_certificates_or_not_handshakes_is_refused() {
     }
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn not_exactly_one_canonical_spiffe_id_is_refused() {
     let (own, partner) = two_cas();
@@ -143,8 +128,6 @@ async fn not_exactly_one_canonical_spiffe_id_is_refused() {
     }
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn a_certificate_for_servers_only_cannot_call() {
     let (own, partner) = two_cas();
@@ -152,8 +135,6 @@ async fn a_certificate_for_servers_only_cannot_call() {
     assert_eq!(refusal_of(&own, &partner, Some(server_only)).await, HandshakeFailure::ExtendedKeyUsage);
 }
 
-// covers: A7c
-// covers: C2a
 #[tokio::test]
 async fn an_svid_cannot_sign_another_svid() {
     let (own, partner) = two_cas();
@@ -168,7 +149,6 @@ async fn an_svid_cannot_sign_another_svid() {
     assert_eq!(refusal_of(&own, &partner, Some(forged)).await, HandshakeFailure::PeerUntrusted);
 }
 
-// covers: A7c
 #[tokio::test]
 async fn an_intermediate_without_key_cert_sign_vouches_for_nobody() {
     let (own, partner) = two_cas();
@@ -178,7 +158,6 @@ async fn an_intermediate_without_key_cert_sign_vouches_for_nobody() {
     assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::PeerUntrusted);
 }
 
-// covers: C2a
 #[tokio::test]
 async fn a_leaf_without_the_ca_between_is_refused_and_one_with_a_crowd_around_it_is_not() {
     let (own, partner) = two_cas();
@@ -196,7 +175,6 @@ async fn a_leaf_without_the_ca_between_is_refused_and_one_with_a_crowd_around_it
     assert_eq!(outcome.server.expect("a whole chain").spiffe_id, Some(id(X)));
 }
 
-// covers: A7c
 #[tokio::test]
 async fn an_endless_chain_is_not_searched() {
     let (own, partner) = two_cas();
@@ -205,7 +183,6 @@ async fn an_endless_chain_is_not_searched() {
     assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::PeerUntrusted);
 }
 
-// covers: A7c
 #[test]
 fn bytes_after_a_certificate_are_refused() {
     let (own, partner) = two_cas();
@@ -217,7 +194,6 @@ fn bytes_after_a_certificate_are_refused() {
     assert_eq!(HandshakeFailure::from(&refused), HandshakeFailure::PeerUntrusted);
 }
 
-// covers: A7d
 #[tokio::test]
 async fn another_workload_in_place_of_the_callee_is_refused() {
     let own = Ca::new("own");
@@ -228,7 +204,6 @@ async fn another_workload_in_place_of_the_callee_is_refused() {
     assert!(HandshakeFailure::WrongIdentity.is_about_certificate());
 }
 
-// covers: A7d
 #[tokio::test]
 async fn a_callee_vouched_for_by_a_partner_is_refused() {
     let (own, partner) = two_cas();
@@ -241,7 +216,6 @@ async fn a_callee_vouched_for_by_a_partner_is_refused() {
     }
 }
 
-// covers: A7d
 #[tokio::test]
 async fn a_caller_without_an_svid_does_not_call_and_a_callee_without_one_does_not_answer() {
     let own = Ca::new("own");
@@ -257,7 +231,6 @@ async fn a_caller_without_an_svid_does_not_call_and_a_callee_without_one_does_no
     assert_eq!(outcome.client, Err(HandshakeFailure::RefusedByPeer));
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_workload_of_our_own_domain_is_named_without_a_ca() {
     let (own, partner) = two_cas();
@@ -272,7 +245,6 @@ async fn a_workload_of_our_own_domain_is_named_without_a_ca() {
     assert!(peer.not_after > SystemTime::now());
 }
 
-// covers: A7c
 #[tokio::test]
 async fn a_partner_is_named_with_the_ca_that_vouches_for_it() {
     let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
@@ -290,7 +262,6 @@ async fn a_partner_is_named_with_the_ca_that_vouches_for_it() {
     assert_eq!(peer.ca.as_deref(), Some("another-ca"));
 }
 
-// covers: A7c
 #[tokio::test]
 async fn new_roots_count_from_the_next_handshake_on() {
     let (own, partner) = two_cas();
@@ -305,7 +276,6 @@ async fn new_roots_count_from_the_next_handshake_on() {
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeFailure::UnknownIssuer));
 }
 
-// covers: A7d
 #[tokio::test]
 async fn a_rotated_svid_is_presented_from_the_next_handshake_on() {
     let (old, new) = (Ca::new("old"), Ca::new("new"));
@@ -320,7 +290,6 @@ async fn a_rotated_svid_is_presented_from_the_next_handshake_on() {
     assert!(connect(&server, &client).await.server.is_ok());
 }
 
-// covers: A7c
 #[tokio::test]
 async fn no_ticket_is_sent_and_a_second_connection_proves_itself_again() {
     let own = Ca::new("own");
@@ -336,7 +305,6 @@ async fn no_ticket_is_sent_and_a_second_connection_proves_itself_again() {
     }
 }
 
-// covers: A7d
 #[tokio::test]
 async fn an_external_host_needs_the_rules_own_ca_and_its_name() {
     let (web, other) = (Ca::new("stub web CA"), Ca::new("other"));
@@ -377,7 +345,6 @@ pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential
     dialled.map(|_| ()).map_err(|e| HandshakeFailure::from_io(&e))
 }
 
-// covers: C1d
 #[tokio::test]
 async fn a_host_outside_may_speak_tls_1_2_and_a_workload_may_not() {
     let own = Ca::new("own");
@@ -407,7 +374,6 @@ async fn a_host_outside_may_speak_tls_1_2_and_a_workload_may_not() {
     }
 }
 
-// covers: A7c
 #[tokio::test]
 async fn what_is_not_tls_is_a_protocol_failure_and_silence_is_not_mistaken_for_one() {
     let own = Ca::new("own");

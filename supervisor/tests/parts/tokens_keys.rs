@@ -132,7 +132,6 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-// covers: C6d
 #[test]
 fn a_url_that_leads_to_the_machine_itself_or_to_a_metadata_service_is_never_asked() {
     let key = Key::ec("k1");
@@ -145,7 +144,6 @@ fn a_url_that_leads_to_the_machine_itself_or_to_a_metadata_service_is_never_aske
     assert_eq!(server.asked(), 0);
 }
 
-// covers: C6d
 #[test]
 fn a_redirect_is_not_followed() {
     let key = Key::ec("k1");
@@ -157,7 +155,6 @@ fn a_redirect_is_not_followed() {
     assert_eq!((followed.verify(&key), elsewhere.asked()), (Some(Fault::KeysUnavailable), 0));
 }
 
-// covers: C6d
 #[test]
 fn an_answer_that_is_too_long_too_slow_or_no_set_of_keys_changes_nothing() {
     let key = Key::ec("k1");
@@ -176,7 +173,6 @@ fn an_answer_that_is_too_long_too_slow_or_no_set_of_keys_changes_nothing() {
     until("nothing is warned of", || followed.warning().is_empty());
 }
 
-// covers: C6d
 #[test]
 fn tokens_with_unknown_keys_ask_for_keys_once_per_interval_however_many_there_are() {
     let (key, unknown) = (Key::ec("k1"), Key::ec("k2"));
@@ -196,7 +192,6 @@ fn tokens_with_unknown_keys_ask_for_keys_once_per_interval_however_many_there_ar
     assert!(tokens > asked.len(), "{tokens} tokens, {} questions", asked.len());
 }
 
-// covers: C6d
 #[test]
 fn a_new_key_is_found_when_a_token_names_it_and_a_withdrawn_one_ends() {
     let (old, new) = (Key::ec("k1"), Key::ec("k2"));
@@ -208,7 +203,6 @@ fn a_new_key_is_found_when_a_token_names_it_and_a_withdrawn_one_ends() {
     assert_eq!(followed.verify(&old), Some(Fault::UnknownKey));
 }
 
-// covers: C6d
 #[test]
 fn old_keys_are_used_while_nobody_answers_and_not_for_ever() {
     let key = Key::ec("k1");
@@ -225,7 +219,6 @@ fn old_keys_are_used_while_nobody_answers_and_not_for_ever() {
     until("it answers again", || followed.verify(&key).is_none());
 }
 
-// covers: C6d
 #[test]
 fn a_server_of_keys_must_prove_its_name_to_the_configured_ca() {
     let key = Key::ec("k1");

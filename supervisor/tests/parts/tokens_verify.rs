@@ -63,7 +63,6 @@ fn good() -> Value {
     json!({"iss": ISSUER, "sub": "alice", "aud": "orders", "exp": now() + 60, "role": "admin"})
 }
 
-// covers: C6c
 #[test]
 fn a_token_that_is_not_signed_is_refused() {
     let stand = Stand::new();
@@ -76,7 +75,6 @@ fn a_token_that_is_not_signed_is_refused() {
     assert_eq!(stand.verify(&bare).err(), Some(Fault::Signature));
 }
 
-// covers: C6c
 #[test]
 fn a_public_key_is_never_taken_for_a_shared_one() {
     let stand = Stand::new();
@@ -97,7 +95,6 @@ fn a_public_key_is_never_taken_for_a_shared_one() {
     }
 }
 
-// covers: C6c
 #[test]
 fn an_algorithm_that_the_issuer_is_not_pinned_to_is_refused_though_its_key_could_verify_it() {
     let rsa = Stand::of(Key::rsa("r1"), Algorithm::RS256);
@@ -110,7 +107,6 @@ fn an_algorithm_that_the_issuer_is_not_pinned_to_is_refused_though_its_key_could
     );
 }
 
-// covers: C6c
 #[test]
 fn a_key_that_the_token_brings_along_or_points_to_is_not_looked_at() {
     let stand = Stand::new();
@@ -130,7 +126,6 @@ fn a_key_that_the_token_brings_along_or_points_to_is_not_looked_at() {
     }
 }
 
-// covers: C6c
 #[test]
 fn a_key_id_is_a_name_and_never_a_path_or_a_query() {
     let stand = Stand::new();
@@ -139,7 +134,6 @@ fn a_key_id_is_a_name_and_never_a_path_or_a_query() {
     }
 }
 
-// covers: C6c
 #[test]
 fn a_token_that_demands_an_extension_is_refused() {
     let stand = Stand::new();
@@ -147,14 +141,12 @@ fn a_token_that_demands_an_extension_is_refused() {
     assert_eq!(stand.fault(|header, _| header.extras.insert("b64", false)), Fault::Critical);
 }
 
-// covers: C6c
 #[test]
 fn a_token_that_is_too_long_is_not_read() {
     let stand = Stand::new();
     assert_eq!(stand.fault(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()), Fault::Oversized);
 }
 
-// covers: C6c
 #[test]
 fn what_was_signed_by_another_key_or_changed_afterwards_is_refused() {
     let stand = Stand::new();
@@ -174,7 +166,6 @@ fn what_was_signed_by_another_key_or_changed_afterwards_is_refused() {
     assert!(stand.verify(&token).is_ok());
 }
 
-// covers: C6c
 #[test]
 fn a_token_for_somebody_else_or_for_nobody_is_refused() {
     let stand = Stand::new();
@@ -196,7 +187,6 @@ fn a_token_for_somebody_else_or_for_nobody_is_refused() {
     assert!(stand.verify(&sign(&stand.key.header(), &both, &stand.key)).is_ok());
 }
 
-// covers: C6c
 #[test]
 fn a_token_outside_its_time_or_without_an_end_is_refused() {
     let stand = Stand::new();
@@ -211,7 +201,6 @@ fn a_token_outside_its_time_or_without_an_end_is_refused() {
     assert!(stand.verify(&sign(&stand.key.header(), &close, &stand.key)).is_ok());
 }
 
-// covers: C6c
 #[test]
 fn a_token_of_another_issuer_is_refused_though_the_key_is_known() {
     let stand = Stand::new();
@@ -227,7 +216,6 @@ fn a_token_of_another_issuer_is_refused_though_the_key_is_known() {
     assert_eq!(stand.fault(|_, claims| claims["iss"] = json!([ISSUER])), Fault::Malformed);
 }
 
-// covers: C6b
 #[test]
 fn a_good_token_is_its_issuer_its_subject_and_the_claims_that_are_asked_for() {
     let stand = Stand::new();
@@ -272,7 +260,6 @@ fn svid() -> Value {
     json!({"sub": X, "aud": [SERVICE_A], "exp": now() + 60})
 }
 
-// covers: C6e
 #[test]
 fn a_jwt_svid_of_our_trust_domain_needs_our_key_our_id_and_the_workload_as_its_audience() {
     let (issuers, key, x509) = svids();
@@ -303,7 +290,6 @@ fn a_jwt_svid_of_our_trust_domain_needs_our_key_our_id_and_the_workload_as_its_a
     assert_eq!((&*token.issuer, token.subject.as_deref()), ("spiffe://nova.test", Some(X)));
 }
 
-// covers: C6k
 #[test]
 fn keys_for_jwt_svids_are_read_when_their_bundle_comes_and_again_when_it_changes() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -332,7 +318,6 @@ fn keys_for_jwt_svids_are_read_when_their_bundle_comes_and_again_when_it_changes
     assert_eq!(fault(&second), None);
 }
 
-// covers: E1e
 #[test]
 fn keys_for_jwt_svids_that_the_identity_source_takes_back_or_does_not_repeat_for_a_day_verify_nothing() {
     let (source, keys) = tokio::sync::watch::channel(Arc::<[u8]>::default());
@@ -365,7 +350,6 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// As the fuzz target `token`, with changes that keep most of a good token.
-// covers: C6i
 #[test]
 fn fuzz_smoke_a_token_with_any_byte_changed_is_refused() {
     let stand = Stand::new();

@@ -14,7 +14,6 @@ const EPERM: u16 = 1;
 /// A flood that is still too slow then has failed.
 const LONGEST: Duration = Duration::from_secs(60);
 
-// covers: G4a
 #[test]
 fn who_asks_is_the_socket_and_a_token_proves_the_boot_alone() {
     let world = World::new(Setting::default());
@@ -26,7 +25,6 @@ fn who_asks_is_the_socket_and_a_token_proves_the_boot_alone() {
     assert_eq!(world.line(&["bad_hello"])["pod_uid"], A);
 }
 
-// covers: G4a
 #[test]
 fn another_user_than_the_vmms_is_no_guest() {
     let world = World::new(Setting::default());
@@ -39,7 +37,6 @@ fn another_user_than_the_vmms_is_no_guest() {
     assert_eq!(world.guest(A).call(GETPID), EPERM, "the other one is as before");
 }
 
-// covers: G4c
 #[test]
 fn a_guest_that_floods_delays_nobody_else_and_fills_no_log() {
     let world = World::new(Setting { audit: "bytes_per_hour = 65536", ..Setting::default() });
@@ -86,7 +83,6 @@ fn flood(world: &World, stop: &AtomicBool, answered: &AtomicU64) {
     }
 }
 
-// covers: G4c
 #[test]
 fn garbage_ends_the_connection_it_came_on() {
     let world = World::new(Setting::default());
@@ -112,7 +108,6 @@ fn garbage_ends_the_connection_it_came_on() {
     }
 }
 
-// covers: G4a
 #[test]
 fn a_second_connection_takes_the_place_of_the_first_once_it_has_the_token() {
     let world = World::new(Setting::default());

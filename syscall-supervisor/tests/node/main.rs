@@ -16,7 +16,6 @@ fn program(path: &str, byte: u8) -> Start {
     Start { files: vec![file], arguments: vec![b"app".to_vec(), b"--now".to_vec()], loader: b"/nix/ld.so".to_vec() }
 }
 
-// covers: G4b
 #[test]
 fn a_profile_decides_and_a_newer_one_counts_without_a_restart() {
     let world = World::new(Setting::default());
@@ -35,7 +34,6 @@ fn a_profile_decides_and_a_newer_one_counts_without_a_restart() {
     assert_eq!(guest.call(SYSLOG), 0, "on the connection of before");
 }
 
-// covers: G4b
 #[test]
 fn an_old_profile_an_unsigned_one_and_half_a_one_change_nothing() {
     let mut world = World::new(Setting::default());
@@ -57,7 +55,6 @@ fn an_old_profile_an_unsigned_one_and_half_a_one_change_nothing() {
     assert_eq!(world.guest(A).call(SYSLOG), EPERM);
 }
 
-// covers: G10a
 #[test]
 fn a_profile_that_the_policy_bundle_revokes_does_not_count() {
     let world = World::new(Setting { profiles: "bundle = \"bundle.tar.gz\"", ..Setting::default() });
@@ -81,7 +78,6 @@ fn a_profile_that_the_policy_bundle_revokes_does_not_count() {
     assert_eq!(guest.call(GETPID), 0, "a newer one does");
 }
 
-// covers: G10a
 #[test]
 fn an_older_bundle_brings_no_revoked_profile_back_also_after_a_restart() {
     let mut world = World::new(Setting { profiles: "bundle = \"bundle.tar.gz\"", ..Setting::default() });
@@ -102,7 +98,6 @@ fn an_older_bundle_brings_no_revoked_profile_back_also_after_a_restart() {
     until("what an older one revokes is revoked", || world.serial("a").is_null());
 }
 
-// covers: G10a
 #[test]
 fn the_newest_bundle_in_the_store_of_the_networks_supervisor_revokes_as_well() {
     let world = World::new(Setting { profiles: "bundle = \"store\"", ..Setting::default() });
@@ -118,7 +113,6 @@ fn the_newest_bundle_in_the_store_of_the_networks_supervisor_revokes_as_well() {
     until("it is refused", || guest.call(GETPID) == EPERM);
 }
 
-// covers: G4b
 #[test]
 fn without_a_profile_nothing_starts_and_the_answer_says_what_to_do() {
     let world = World::new(Setting::default());
@@ -135,7 +129,6 @@ fn without_a_profile_nothing_starts_and_the_answer_says_what_to_do() {
     assert_eq!(world.json("denials", &[])["propose"], Value::Array(vec![]), "it must be recorded first");
 }
 
-// covers: G10a
 #[test]
 fn a_node_that_records_lets_calls_pass_and_writes_them_down() {
     let world = World::new(Setting { node: "record = true", ..Setting::default() });
@@ -150,7 +143,6 @@ fn a_node_that_records_lets_calls_pass_and_writes_them_down() {
     assert!(text(&world.ask("ready", &[])).contains("this node records"));
 }
 
-// covers: G7d
 #[test]
 fn on_a_dev_node_a_call_waits_for_somebodys_word_and_delays_no_other() {
     let world = World::new(Setting { node: "hold = \"5m\"", ..Setting::default() });
@@ -171,7 +163,6 @@ fn on_a_dev_node_a_call_waits_for_somebodys_word_and_delays_no_other() {
     assert_eq!(world.line(&["call_not_listed"])["verdict"], "deny");
 }
 
-// covers: G7d
 #[test]
 fn a_call_that_nobody_answers_fails_in_time() {
     let world = World::new(Setting { node: "hold = \"100ms\"", ..Setting::default() });
@@ -180,7 +171,6 @@ fn a_call_that_nobody_answers_fails_in_time() {
     assert_eq!(world.json("waiting", &[]), Value::Array(vec![]));
 }
 
-// covers: G4o
 #[test]
 fn nobody_is_asked_about_a_start_that_no_profile_could_allow() {
     let world = World::new(Setting { node: "hold = \"5m\"", ..Setting::default() });
@@ -190,7 +180,6 @@ fn nobody_is_asked_about_a_start_that_no_profile_could_allow() {
     assert_eq!(world.guest(A).start(script), EPERM, "at once");
 }
 
-// covers: G4n
 #[test]
 fn a_call_that_waits_when_its_guest_stops_is_on_record() {
     let world = World::new(Setting { node: "hold = \"5m\"", ..Setting::default() });
@@ -204,7 +193,6 @@ fn a_call_that_waits_when_its_guest_stops_is_on_record() {
     assert_eq!(world.json("waiting", &[]), Value::Array(vec![]));
 }
 
-// covers: G5d
 #[test]
 fn a_guest_goes_on_with_a_supervisor_that_was_killed_and_started_again() {
     let mut world = World::new(Setting::default());
@@ -217,7 +205,6 @@ fn a_guest_goes_on_with_a_supervisor_that_was_killed_and_started_again() {
     assert_eq!((again.call(GETPID), again.call(SYSLOG)), (0, EPERM));
 }
 
-// covers: G4b
 #[test]
 fn an_endpoint_that_goes_or_runs_another_image_ends_its_connection() {
     let world = World::new(Setting::default());
@@ -238,7 +225,6 @@ fn an_endpoint_that_goes_or_runs_another_image_ends_its_connection() {
     assert!(text(&world.ask("metrics", &[])).contains("workload=\"b\",call=\"getpid\""));
 }
 
-// covers: G4d
 #[test]
 fn an_operator_sees_profiles_and_denials_and_has_them_decided_again() {
     let world = World::new(Setting::default());
@@ -267,7 +253,6 @@ fn an_operator_sees_profiles_and_denials_and_has_them_decided_again() {
     assert!(metrics.contains(counted), "{metrics}");
 }
 
-// covers: G4d
 #[test]
 fn a_check_names_every_mistake_of_the_files_at_once() {
     let world = World::new(Setting::default());
@@ -281,7 +266,6 @@ fn a_check_names_every_mistake_of_the_files_at_once() {
     assert!(["b.json", "c.json", "endpoints.yaml"].iter().all(|file| said.contains(file)), "{said}");
 }
 
-// covers: G10a
 #[test]
 fn what_cannot_be_put_on_record_is_refused_unless_the_node_says_otherwise() {
     let full = Setting { log: Some("/dev/full"), ..Setting::default() };

@@ -57,7 +57,6 @@ mod tests {
         check(&options)
     }
 
-    // covers: F10b
     #[test]
     fn users_of_vmms_and_of_supervisors_are_never_the_same() {
         assert_eq!(checked(&[]), Ok(()));
@@ -73,7 +72,6 @@ mod tests {
         assert!(checked(&["--vmm-users", "600-700", "--guests", "process"]).is_err());
     }
 
-    // covers: F9e
     #[test]
     fn no_dedicated_supervisor_is_behind_a_switch_without_an_address() {
         let behind = ["--ovs-bridge", "b", "--ovs-gateway-mac", "m", "--ovs-resolver", "10.64.99.53"];

@@ -90,7 +90,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10o
     #[test]
     fn only_a_connected_shared_supervisor_that_has_its_endpoints_counts() {
         let table = Table::new(1);
@@ -104,7 +103,6 @@ mod tests {
         assert!(!has_supervisor(&table), "it is gone");
     }
 
-    // covers: F10t
     #[test]
     fn a_supervisor_that_the_agent_starts_itself_says_why_it_is_missing() {
         let own = |pid, dedicated: &str| SupervisorStatus {

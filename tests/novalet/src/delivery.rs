@@ -155,7 +155,6 @@ mod tests {
         delivery.decide(placement).map(|status| (status.path, status.reason))
     }
 
-    // covers: UDS-U12, UDS-U13
     #[test]
     fn without_its_own_word_a_pod_falls_back_to_its_policy_and_then_to_its_ports() {
         let delivery = Delivery::new(Some(ROOT.into()));
@@ -171,7 +170,6 @@ mod tests {
         assert_eq!(delivery.refused().values().sum::<u64>(), 0);
     }
 
-    // covers: UDS-N7
     #[test]
     fn a_pod_moves_from_a_container_to_a_guest_with_its_runtime_class_alone() {
         let delivery = Delivery::new(Some(ROOT.into()));
@@ -182,7 +180,6 @@ mod tests {
         assert_eq!(guest.ingress(), [nova_policy::workloads::PortTarget::Socket("app.sock".into())]);
     }
 
-    // covers: UDS-N5
     #[test]
     fn a_guest_that_a_policy_means_too_goes_on_by_its_ports_and_says_what_to_do() {
         let delivery = Delivery::new(Some(ROOT.into()));
@@ -194,7 +191,6 @@ mod tests {
         assert!(!guest.needs_restart(&without), "no policy ends a guest");
     }
 
-    // covers: UDS-U18
     #[test]
     fn a_node_without_delivery_says_so_and_counts_each_pod_once() {
         let delivery = Delivery::new(None);
@@ -209,7 +205,6 @@ mod tests {
         assert_eq!(delivery.refused()["disabled"], 2);
     }
 
-    // covers: UDS-U8, UDS-U9
     #[test]
     fn what_is_written_down_of_a_pod_is_enough_and_without_volumes_it_gives_no_path() {
         let delivery = Delivery::new(Some(ROOT.into()));
@@ -222,7 +217,6 @@ mod tests {
         assert_eq!(outcome(&delivery, &older), Some((None, "volume_not_declared".to_owned())));
     }
 
-    // covers: UDS-N7
     #[test]
     fn the_page_on_sockets_has_an_example_that_works_and_every_reason() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/sockets.md");

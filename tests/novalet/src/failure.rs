@@ -77,7 +77,6 @@ pub(crate) struct NoProfile(pub(crate) String);
 mod tests {
     use super::*;
 
-    // covers: F10n
     #[test]
     fn every_failure_has_one_name_everywhere_and_stands_in_the_reference() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
@@ -89,7 +88,6 @@ mod tests {
         }
     }
 
-    // covers: F10n
     #[test]
     fn a_missing_profile_is_told_from_a_guest_that_does_not_start() {
         let error = anyhow::Error::new(NoProfile("no profile".to_owned()));

@@ -280,7 +280,6 @@ mod tests {
         }
     }
 
-    // covers: F7a
     #[test]
     fn no_placeholder_of_a_template_is_left_and_each_flow_names_its_owner() {
         let ip = Ipv4Addr::new(10, 64, 3, 21);
@@ -292,7 +291,6 @@ mod tests {
         }
     }
 
-    // covers: F9e
     #[test]
     fn a_bridge_is_named_as_for_other_programs_or_by_its_socket() {
         assert_eq!(database("br-wl"), (String::new(), "'br-wl'".to_owned()));
@@ -300,7 +298,6 @@ mod tests {
         assert_eq!(quoted("it's; $(true)"), r"'it'\''s; $(true)'");
     }
 
-    // covers: F7c
     #[test]
     fn no_workload_takes_the_flows_of_a_supervisor_away() {
         let flows = flows();
@@ -310,7 +307,6 @@ mod tests {
         assert!(flows.of_workload(Ipv4Addr::new(10, 64, 3, 21).into()).is_ok());
     }
 
-    // covers: F7a
     #[test]
     fn flows_of_others_are_nobodys() {
         assert_eq!(owner(" cookie=0x0, priority=0 actions=NORMAL"), None);

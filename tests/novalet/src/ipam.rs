@@ -159,7 +159,6 @@ mod tests {
         IpAddr::from([10, 64, 3, 11])
     }
 
-    // covers: A2
     #[tokio::test]
     async fn another_pod_gets_an_address_only_after_its_cooldown() {
         let (ipam, _folder) = ipam(COOLDOWN);
@@ -171,7 +170,6 @@ mod tests {
         assert!(start.elapsed() >= COOLDOWN);
     }
 
-    // covers: A2
     #[tokio::test]
     async fn the_same_pod_comes_back_at_once_and_a_stranger_cannot_release() {
         let (ipam, _folder) = ipam(Duration::from_hours(1));
@@ -183,7 +181,6 @@ mod tests {
         assert_eq!(ipam.try_acquire(ip(), "pod"), Ok(()));
     }
 
-    // covers: F10u
     #[tokio::test]
     async fn an_address_rests_also_when_the_agent_ended_meanwhile() {
         let long = Duration::from_hours(1);

@@ -145,7 +145,6 @@ endpoints:
     guest: {command: [/nova/nova-lab, app]}
 ";
 
-    // covers: F10s
     #[test]
     fn what_is_written_down_of_a_placement_is_read_back_as_it_was() {
         let all = "\
@@ -179,7 +178,6 @@ endpoints:
         }
     }
 
-    // covers: A12
     #[test]
     fn every_mistake_is_named_with_file_line_column_and_remedy() {
         let bad = GOOD.replace("tenant: t", "tenant: T").replace("port: 443", "port: 70000");
@@ -189,7 +187,6 @@ endpoints:
         assert!(mistakes.iter().all(|mistake| mistake.contains("remedy: ")));
     }
 
-    // covers: A2
     #[test]
     fn a_backend_that_this_agent_cannot_serve_is_a_mistake() {
         let bad = GOOD.replace("    guest:", "    backend: {vsock_cid: 42}\n    guest:");
@@ -200,7 +197,6 @@ endpoints:
         );
     }
 
-    // covers: A2
     #[test]
     fn a_placement_for_another_node_is_not_ours_and_one_without_a_node_is() {
         let placed = GOOD.replace("    tenant: t", "    tenant: t\n    node: node-2");
@@ -211,7 +207,6 @@ endpoints:
         assert_eq!(ours[0].ingress(), [workloads::PortTarget::Tcp(8080)]);
     }
 
-    // covers: A2
     #[test]
     fn only_what_a_guest_learns_at_boot_needs_a_restart() {
         let placed = |text: &str| parse("p", text, None).expect("good").remove(0);

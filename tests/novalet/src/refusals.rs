@@ -34,7 +34,6 @@ pub(crate) fn start_of(asked: &str) -> String {
 mod tests {
     use super::*;
 
-    // covers: E7b
     #[test]
     fn the_first_refusal_is_told_and_not_each_that_follows() {
         let refusals = Refusals::default();

@@ -156,14 +156,12 @@ mod tests {
         folder
     }
 
-    // covers: A2
     #[tokio::test]
     async fn a_folder_that_others_can_write_is_refused() {
         let folder = folder(0o777);
         assert!(matches!(listen(&folder.path().join("s"), 0o660, None), Err(SocketError::OpenFolder(_))));
     }
 
-    // covers: E7b
     #[tokio::test]
     async fn a_socket_for_one_user_is_not_made_where_a_group_could_swap_it() {
         let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
@@ -182,7 +180,6 @@ mod tests {
         assert!(matches!(listen_for(&below.join("t"), uid, gid), Err(SocketError::OpenFolder(_))));
     }
 
-    // covers: A2
     #[tokio::test]
     async fn a_file_or_a_served_socket_is_not_replaced_and_a_dead_one_is() {
         let folder = folder(0o750);
@@ -207,7 +204,6 @@ mod tests {
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o660);
     }
 
-    // covers: E7b
     #[tokio::test]
     async fn whoever_connects_without_end_waits_and_takes_only_the_part_of_one_socket() {
         let folder = folder(0o750);
@@ -242,7 +238,6 @@ mod tests {
         server.abort();
     }
 
-    // covers: A2
     #[tokio::test]
     async fn a_peer_with_another_uid_is_not_one_of_ours() {
         let (left, _right) = UnixStream::pair().expect("a pair");

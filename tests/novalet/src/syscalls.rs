@@ -261,7 +261,6 @@ mod tests {
         fs::write(folder.join("profiles/a.json"), signed).expect("written");
     }
 
-    // covers: G8a
     #[test]
     fn only_a_workload_whose_image_has_a_signed_profile_starts() {
         let (folder, config) = node("");
@@ -282,7 +281,6 @@ mod tests {
         admit(&pod(&image("1"))).expect_err("nobody that the node knows has signed it");
     }
 
-    // covers: G8a
     #[test]
     fn a_node_that_records_starts_what_has_no_profile_and_none_starts_what_has_no_image_unless_told_so() {
         let (_folder, config) = node("mode = \"dev\"\nrecord = true");
@@ -293,7 +291,6 @@ mod tests {
         syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect("without control");
     }
 
-    // covers: G8a
     #[test]
     fn guests_dial_the_port_that_the_supervisor_listens_on() {
         let (_folder, config) = node("");
@@ -304,7 +301,6 @@ mod tests {
         }
     }
 
-    // covers: G8a
     #[test]
     fn the_supervisor_is_told_of_each_boot_and_nobody_else_can_read_it() {
         let (folder, config) = node("mode = \"dev\"\nrecord = true");

@@ -56,7 +56,6 @@ fn stamp(path: &Path) -> Option<Stamp> {
 mod tests {
     use super::*;
 
-    // covers: A12
     #[test]
     fn a_file_that_is_missing_or_still_being_written_is_not_loaded() {
         let folder = tempfile::tempdir().expect("a folder");

@@ -23,7 +23,6 @@ fn phase(status: &Status, pod: &str) -> Option<PodPhase> {
     status.pods.iter().find(|known| known.status.pod_uid == pod).map(|known| known.status.phase)
 }
 
-// covers: A12
 #[test]
 fn a_file_with_mistakes_starts_nothing_and_all_of_them_are_printed_with_place_and_remedy() {
     let bad = placement("a", "10.64.3.21", "").replace("tenant: t", "tenant: T").replace("port: 443", "port: 0");
@@ -38,7 +37,6 @@ fn a_file_with_mistakes_starts_nothing_and_all_of_them_are_printed_with_place_an
     assert!(!agent.path("control.sock").exists() && !agent.path("guests").exists());
 }
 
-// covers: A12
 #[tokio::test]
 async fn an_edit_with_mistakes_changes_nothing_and_the_next_good_one_does() {
     let good = placement("a", "10.64.3.21", "");
@@ -55,7 +53,6 @@ async fn an_edit_with_mistakes_changes_nothing_and_the_next_good_one_does() {
         .await;
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_pod_is_pending_until_healthy_ready_until_serving_and_then_running() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -77,7 +74,6 @@ async fn a_pod_is_pending_until_healthy_ready_until_serving_and_then_running() {
     assert_eq!(steps(&status, "a"), [FoldersMade, GuestStarted, Pending, Healthy, Ready, Running]);
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_placement_that_goes_is_drained_removed_stopped_and_its_address_rests_in_this_order() {
     let agent = Agent::start(&placement("a", "10.64.3.21", "").replace("300", "60000"), &[]);
@@ -106,7 +102,6 @@ async fn a_placement_that_goes_is_drained_removed_stopped_and_its_address_rests_
     assert!(!agent.path("guests/a").exists());
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_supervisor_that_never_says_drained_holds_a_pod_only_for_the_drain_time_and_its_margin() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -118,7 +113,6 @@ async fn a_supervisor_that_never_says_drained_holds_a_pod_only_for_the_drain_tim
     assert!(agent.ask(&Request::Drain { pod_uid: "nobody".into() }).is_err());
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_restart_raises_the_generation_and_changes_the_token_without_a_remove_in_between() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -137,7 +131,6 @@ async fn a_restart_raises_the_generation_and_changes_the_token_without_a_remove_
     assert_eq!((pod.generation, pod.phase), (2, PodPhase::Pending));
 }
 
-// covers: A2
 #[tokio::test]
 async fn an_edit_of_ports_updates_in_place_and_an_edit_of_what_the_guest_learns_at_boot_restarts() {
     let placed = placement("a", "10.64.3.21", "");
@@ -155,7 +148,6 @@ async fn an_edit_of_ports_updates_in_place_and_an_edit_of_what_the_guest_learns_
     assert_eq!((anew.state(), anew.generation, anew.ports[0].target_port), (State::Pending, 2, 9090));
 }
 
-// covers: A2
 #[tokio::test]
 async fn states_of_the_file_are_followed_pending_stays_and_draining_stops() {
     let agent = Agent::start(&placement("a", "10.64.3.21", "    state: pending\n"), &[]);
@@ -171,7 +163,6 @@ async fn states_of_the_file_are_followed_pending_stays_and_draining_stops() {
     agent.eventually("anew", |status| status.pods.iter().any(|pod| pod.status.generation == 2)).await;
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_pod_that_was_ready_starts_anew_to_be_pending_again() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -187,7 +178,6 @@ async fn a_pod_that_was_ready_starts_anew_to_be_pending_again() {
     assert_eq!((anew.state(), anew.generation), (State::Pending, 2));
 }
 
-// covers: A2
 #[tokio::test]
 async fn another_identity_is_a_newer_generation_also_of_a_pod_that_is_pending() {
     let placed = placement("a", "10.64.3.21", "");
@@ -204,7 +194,6 @@ async fn another_identity_is_a_newer_generation_also_of_a_pod_that_is_pending() 
     assert!(anew.spiffe_id.starts_with("spiffe://prod.example/"), "{}", anew.spiffe_id);
 }
 
-// covers: A12
 #[test]
 fn a_reader_who_has_seen_enough_is_no_failure() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -222,7 +211,6 @@ fn a_reader_who_has_seen_enough_is_no_failure() {
     assert_eq!(output.expect("runs").status.code(), Some(1), "mistakes, and no panic");
 }
 
-// covers: A2
 #[tokio::test]
 async fn stop_drains_everything_and_a_signal_leaves_no_socket() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
@@ -238,7 +226,6 @@ async fn stop_drains_everything_and_a_signal_leaves_no_socket() {
     assert!(!agent.path("control.sock").exists() && !agent.path("guests/a").exists());
 }
 
-// covers: F10u
 #[test]
 fn an_address_rests_also_after_an_agent_that_was_killed_and_keeps_nothing() {
     let an_hour = ["--ip-cooldown-ms", "3600000"];
@@ -252,7 +239,6 @@ fn an_address_rests_also_after_an_agent_that_was_killed_and_keeps_nothing() {
     agent.until("a need not", |status| phase(status, "a") == Some(PodPhase::Pending));
 }
 
-// covers: F10y
 #[test]
 fn supervisors_can_pass_through_what_the_agent_makes_above_the_pods_folders() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -272,7 +258,6 @@ fn supervisors_can_pass_through_what_the_agent_makes_above_the_pods_folders() {
     }
 }
 
-// covers: A12
 #[test]
 fn a_second_agent_in_the_same_run_dir_is_refused() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);

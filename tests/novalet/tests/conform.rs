@@ -36,7 +36,6 @@ fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
     })
 }
 
-// covers: F10q
 #[test]
 fn the_reference_agent_keeps_every_rule_through_reconnects_restarts_and_another_pod_on_the_same_address() {
     // Its removal waits for DRAINED, however late that is here.
@@ -126,7 +125,6 @@ async fn broken(ops: Vec<Op>) -> Vec<Rule> {
     report.rules.iter().filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
 }
 
-// covers: F10q
 #[tokio::test]
 async fn an_agent_that_is_broken_on_purpose_is_found_out() {
     let all = |endpoints| Op::Snapshot(Snapshot { endpoints });
@@ -143,7 +141,6 @@ async fn an_agent_that_is_broken_on_purpose_is_found_out() {
     }
 }
 
-// covers: F10q
 #[test]
 fn without_an_agent_there_is_no_report_but_what_to_do() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_novalet-ref"));

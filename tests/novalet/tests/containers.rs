@@ -31,7 +31,6 @@ fn container() -> String {
     row.replace("{command: [/nova/nova-lab, app]}", "{runtime_class: container}")
 }
 
-// covers: UDS-U8, UDS-U13
 #[tokio::test]
 async fn a_container_keeps_its_socket_under_the_next_agent_and_loses_it_with_its_policy() {
     let more = ["--uds-root", "/run/aether/uds", "--keep"];
@@ -57,7 +56,6 @@ async fn a_container_keeps_its_socket_under_the_next_agent_and_loses_it_with_its
     assert!(matches!(next.backend, Some(Backend::Hybrid(_))), "as without a socket: {next:?}");
 }
 
-// covers: UDS-U18
 #[tokio::test]
 async fn a_node_without_delivery_to_sockets_says_so_in_the_pods_status() {
     let agent = Agent::start(&format!("{}{POLICY}", container()), &[]);
@@ -71,7 +69,6 @@ async fn a_node_without_delivery_to_sockets_says_so_in_the_pods_status() {
     assert_eq!((status.sockets_refused["disabled"], status.sockets_refused["not_csi"]), (1, 0));
 }
 
-// covers: UDS-N4
 #[test]
 fn an_app_in_a_guest_is_called_on_a_socket_that_is_open_to_its_group_alone() {
     if Command::new("python3").arg("--version").output().is_err() {

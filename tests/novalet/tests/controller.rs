@@ -187,7 +187,6 @@ fn pod(name: &str, ip: &str) -> PodAssignment {
     }
 }
 
-// covers: F10m, F10n
 #[tokio::test]
 async fn a_controller_places_a_pod_hears_that_it_runs_when_it_serves_and_removes_it() {
     let mut controller = Controller::start("600000");
@@ -211,7 +210,6 @@ async fn a_controller_places_a_pod_hears_that_it_runs_when_it_serves_and_removes
     controller.until("a", PodState::Stopped).await;
 }
 
-// covers: F10s
 #[tokio::test]
 async fn the_next_agent_goes_on_with_its_pods_and_ends_only_what_the_controllers_first_snapshot_lacks() {
     let mut controller = Controller::start("600000");
@@ -236,7 +234,6 @@ async fn the_next_agent_goes_on_with_its_pods_and_ends_only_what_the_controllers
     assert_eq!((status.pods.len(), status.pods[0].status.generation), (1, 1), "b has gone on");
 }
 
-// covers: F10o
 #[tokio::test]
 async fn a_node_whose_supervisor_is_gone_says_so_and_fails_new_pods_until_it_is_back() {
     let mut controller = Controller::start("600000");
@@ -254,7 +251,6 @@ async fn a_node_whose_supervisor_is_gone_says_so_and_fails_new_pods_until_it_is_
     controller.until("a", PodState::Creating).await;
 }
 
-// covers: F10t
 #[tokio::test]
 async fn a_dedicated_pod_starts_where_the_agent_itself_starts_supervisors_for_workloads() {
     // That its supervisor ends at once is another matter.
@@ -269,7 +265,6 @@ async fn a_dedicated_pod_starts_where_the_agent_itself_starts_supervisors_for_wo
     assert_eq!(states, [PodState::Creating]);
 }
 
-// covers: F10m
 #[tokio::test]
 async fn a_spec_with_mistakes_fails_with_all_of_them_and_no_secret_comes_back() {
     let mut controller = Controller::start("1");

@@ -122,7 +122,6 @@ fn own() -> Vec<Selector> {
     vec![selector("nova", "pod_uid:pod-service-a")]
 }
 
-// covers: E7b
 #[tokio::test]
 async fn svids_of_its_own_pods_are_passed_on_and_nothing_else_is_even_asked_for() {
     let setup = Setup::start();
@@ -156,7 +155,6 @@ async fn svids_of_its_own_pods_are_passed_on_and_nothing_else_is_even_asked_for(
     assert_eq!(setup.spire.asked(), ["nova:pod_uid:pod-service-a", "nova:pod_uid:pod-service-a"]);
 }
 
-// covers: E7b
 #[tokio::test]
 async fn a_stream_ends_as_spires_does_or_when_the_pod_is_not_this_workloads_any_more() {
     let setup = Setup::start();
@@ -175,7 +173,6 @@ async fn a_stream_ends_as_spires_does_or_when_the_pod_is_not_this_workloads_any_
     assert_eq!(refused.code(), Code::PermissionDenied);
 }
 
-// covers: E7b
 #[tokio::test]
 async fn trust_bundles_are_passed_on() {
     let setup = Setup::start();
@@ -190,7 +187,6 @@ async fn trust_bundles_are_passed_on() {
     assert_eq!(first.bundles["spiffe://nova.test"], b"keys");
 }
 
-// covers: E7b
 #[tokio::test]
 async fn another_user_is_cut_off_whatever_it_asks_for() {
     let setup = Setup::for_uid(me() + 1);
@@ -209,7 +205,6 @@ async fn another_user_is_cut_off_whatever_it_asks_for() {
     assert!(setup.spire.asked().is_empty());
 }
 
-// covers: E7b
 #[tokio::test]
 async fn credentials_are_those_that_its_pods_list() {
     let setup = Setup::start();
@@ -253,7 +248,6 @@ fn has_in_memory(process: u32, bytes: &[u8]) -> bool {
     })
 }
 
-// covers: E5c, E7b
 #[tokio::test]
 async fn a_credential_that_was_handed_over_is_not_left_in_the_agents_memory() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -278,7 +272,6 @@ async fn a_credential_that_was_handed_over_is_not_left_in_the_agents_memory() {
     until("the credential is gone", || (!has_in_memory(process, secret.as_bytes())).then_some(()));
 }
 
-// covers: E7b
 #[tokio::test]
 async fn its_socket_shows_its_endpoints_alone_and_a_shared_supervisor_cannot_claim_to_be_it() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -310,7 +303,6 @@ async fn its_socket_shows_its_endpoints_alone_and_a_shared_supervisor_cannot_cla
     }
 }
 
-// covers: E7b
 #[tokio::test]
 async fn a_pod_that_gets_a_supervisor_of_its_own_boots_anew_and_nothing_of_the_shared_one_is_left() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -25,7 +25,6 @@ fn has(status: &Status, pod: &str, step: Step) -> bool {
     status.history.iter().any(|event| event.pod_uid == pod && event.step == step)
 }
 
-// covers: F10s, F7g
 #[tokio::test]
 async fn flows_that_an_agent_before_has_added_go_with_a_pod_that_was_removed_meanwhile() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -20,7 +20,6 @@ use stand::Stand;
 /// Rootless: a user namespace in which we are root, as the demo does it.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
-// covers: A2
 #[tokio::test]
 async fn with_external_routes_the_route_comes_with_the_svid_and_goes_after_the_endpoint() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -47,7 +46,6 @@ async fn with_external_routes_the_route_comes_with_the_svid_and_goes_after_the_e
     assert!(steps.ends_with(&end), "{steps:?}");
 }
 
-// covers: A2
 #[test]
 fn a_real_supervisor_and_the_agent_do_not_wait_for_each_other_with_external_routes() {
     let mut node = Stand::start_apart(&[("a", 21, "")]);
@@ -56,7 +54,6 @@ fn a_real_supervisor_and_the_agent_do_not_wait_for_each_other_with_external_rout
     node.stop();
 }
 
-// covers: A4e
 #[test]
 fn an_app_can_finish_before_its_guest_is_stopped() {
     let script = "trap 'echo finished; exit' TERM; echo begun; while :; do sleep 0.1; done";
@@ -70,7 +67,6 @@ fn an_app_can_finish_before_its_guest_is_stopped() {
     node.stop();
 }
 
-// covers: E7b
 #[test]
 fn a_muxer_follows_no_link_that_a_supervisor_has_put_into_the_pods_folder() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -123,7 +119,6 @@ fn marked(folder: &Path) -> Vec<i32> {
 
 const BUSY: &str = "#!/bin/sh\nsleep 1000 &\n(trap '' TERM; sleep 1000) &\nsleep 1000\n";
 
-// covers: A14
 #[test]
 fn kill_9_of_the_agent_leaves_no_process_behind() {
     let agent = agent(BUSY);
@@ -135,7 +130,6 @@ fn kill_9_of_the_agent_leaves_no_process_behind() {
     until("nothing is left", || marked(&folder).is_empty().then_some(()));
 }
 
-// covers: A14
 #[test]
 fn sigterm_ends_guests_and_muxers_before_the_agent_ends() {
     let mut agent = agent(BUSY);
@@ -147,7 +141,6 @@ fn sigterm_ends_guests_and_muxers_before_the_agent_ends() {
     assert!(!agent.path("run/pods/a/guest.json").exists(), "the token goes");
 }
 
-// covers: A2
 #[test]
 fn a_guest_that_ends_by_itself_is_reported_and_started_only_when_somebody_asks() {
     let agent = agent("#!/bin/sh\nexit 3\n");
@@ -157,7 +150,6 @@ fn a_guest_that_ends_by_itself_is_reported_and_started_only_when_somebody_asks()
     assert!(pod.pids.is_empty());
 }
 
-// covers: A3
 #[test]
 fn a_process_guest_sees_only_lo_and_neither_our_folders_nor_those_of_other_pods() {
     let script = "#!/bin/sh\ncat /proc/net/dev; ls /run; ls -A @ROOT@ @RUN@; echo written > /etc/hosts && cat /etc/hosts\n\
@@ -184,7 +176,6 @@ fn a_process_guest_sees_only_lo_and_neither_our_folders_nor_those_of_other_pods(
     assert_eq!(fs::read_to_string("/etc/hosts").expect("hosts"), hosts, "the machine's own is as it was");
 }
 
-// covers: UDS-N4
 #[test]
 fn in_the_folder_of_the_apps_sockets_no_link_is_followed_and_its_group_may_enter() {
     let agent = agent(

@@ -21,7 +21,6 @@ fn first_user() -> u32 {
     80_000 + std::process::id() % 1_000 * 10
 }
 
-// covers: F9b, F9d
 #[test]
 fn a_dedicated_pod_has_its_own_supervisor_and_the_shared_one_has_none_of_its_sockets() {
     if !nix::unistd::geteuid().is_root() {
@@ -64,7 +63,6 @@ fn a_dedicated_pod_has_its_own_supervisor_and_the_shared_one_has_none_of_its_soc
     node.stop();
 }
 
-// covers: F10x
 #[test]
 fn what_a_supervisor_has_left_behind_ends_before_the_next_workload_gets_its_user() {
     if !nix::unistd::geteuid().is_root() {
@@ -86,7 +84,6 @@ fn what_a_supervisor_has_left_behind_ends_before_the_next_workload_gets_its_user
     node.stop();
 }
 
-// covers: F9b, F10a
 #[test]
 fn a_supervisor_that_cannot_be_taken_over_serves_on_until_it_can() {
     let mut node = Stand::start(&[OWN], &[&INSTANCES[..], &["--keep"]].concat());

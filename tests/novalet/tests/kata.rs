@@ -64,7 +64,6 @@ fn programs() -> PathBuf {
     test.parent().and_then(Path::parent).expect("target/<profile>/deps").to_owned()
 }
 
-// covers: F10v
 #[tokio::test]
 async fn containers_wait_for_the_agents_configuration_and_never_start_where_the_guest_had_one_before() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -117,7 +116,6 @@ async fn containers_wait_for_the_agents_configuration_and_never_start_where_the_
     assert_eq!(status.pods[0].status.failure, Some(Failure::VmBootFailed));
 }
 
-// covers: F10v
 #[tokio::test]
 async fn a_sandbox_that_is_named_while_the_address_rests_is_entered_afterwards() {
     let folder = tempfile::tempdir().expect("a folder");

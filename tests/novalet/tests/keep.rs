@@ -27,7 +27,6 @@ fn has(status: &Status, step: Step) -> bool {
     status.history.iter().any(|event| event.step == step)
 }
 
-// covers: F10a
 #[test]
 fn after_kill_9_the_next_agent_goes_on_and_no_connection_notices() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
@@ -46,7 +45,6 @@ fn after_kill_9_the_next_agent_goes_on_and_no_connection_notices() {
     node.stop();
 }
 
-// covers: F9a
 #[test]
 fn a_supervisor_that_dies_is_started_again_and_serves_the_same_guests() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
@@ -62,7 +60,6 @@ fn a_supervisor_that_dies_is_started_again_and_serves_the_same_guests() {
     node.stop();
 }
 
-// covers: F9a
 #[test]
 fn without_keep_a_supervisor_ends_with_the_agent_also_when_that_is_killed() {
     let mut node = Stand::start(&[("a", 21, "")], &[]);
@@ -71,7 +68,6 @@ fn without_keep_a_supervisor_ends_with_the_agent_also_when_that_is_killed() {
     until("nothing is left", || left(node.agent.folder.path()).is_empty().then_some(()));
 }
 
-// covers: F10a, F10w
 #[test]
 fn what_a_damaged_record_was_about_ends_and_begins_anew_above_its_last_generation() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
@@ -96,7 +92,6 @@ fn what_a_damaged_record_was_about_ends_and_begins_anew_above_its_last_generatio
     node.stop();
 }
 
-// covers: F9a, F10a
 #[test]
 fn whoever_keeps_nothing_ends_what_was_kept_and_the_other_way_round() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
@@ -120,7 +115,6 @@ async fn snapshot(agent: &Agent) -> (Supervisor, Vec<Endpoint>) {
     }
 }
 
-// covers: F10a
 #[tokio::test]
 async fn the_next_agents_snapshot_is_what_the_last_one_has_said_token_and_state_included() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
@@ -138,7 +132,6 @@ async fn the_next_agents_snapshot_is_what_the_last_one_has_said_token_and_state_
     agent.eventually("running", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Running)).await;
 }
 
-// covers: F10s
 #[tokio::test]
 async fn what_was_removed_or_changed_while_no_agent_was_there_is_drained_first() {
     // Nothing but DRAINED ends it in time.
@@ -163,7 +156,6 @@ async fn what_was_removed_or_changed_while_no_agent_was_there_is_drained_first()
     assert!(status.history.iter().any(rests) && !has(&status, Step::DrainTimedOut), "{:?}", status.history);
 }
 
-// covers: F10s
 #[test]
 fn a_pod_that_an_operator_has_drained_stays_so_until_somebody_starts_it() {
     let a = placement("a", "10.64.3.21", "");
@@ -181,7 +173,6 @@ fn a_pod_that_an_operator_has_drained_stays_so_until_somebody_starts_it() {
     assert_eq!(started.generation, 2);
 }
 
-// covers: F10w
 #[test]
 fn no_generation_comes_twice_however_the_agent_before_has_ended() {
     let is_pending = |status: &Status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending);
@@ -199,7 +190,6 @@ fn no_generation_comes_twice_however_the_agent_before_has_ended() {
     assert_eq!(generation(&agent), 3);
 }
 
-// covers: F10a
 #[test]
 fn a_guest_that_dials_other_ports_than_those_of_the_next_agent_starts_anew() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
@@ -226,7 +216,6 @@ fn with_guests() -> (Agent, Vec<String>) {
     (Agent::start_with(folder, &ROOTLESS, &placed, &words), more)
 }
 
-// covers: F10a
 #[test]
 fn what_died_without_an_agent_starts_one_generation_higher_and_what_is_not_placed_any_more_ends() {
     let (mut agent, more) = with_guests();

@@ -38,7 +38,6 @@ fn endpoint(pod: &str, generation: u64) -> Endpoint {
     Endpoint { pod_uid: pod.into(), generation, isolation: "shared".into(), ..Endpoint::default() }
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_peer_with_another_uid_is_cut_off_before_it_says_anything() {
     let setup = Setup::new(vec![nix::unistd::geteuid().as_raw() + 1]);
@@ -51,7 +50,6 @@ async fn a_peer_with_another_uid_is_cut_off_before_it_says_anything() {
     assert!(setup.table.slots().is_empty());
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_session_that_does_not_start_with_a_hello_is_refused() {
     let setup = Setup::own();
@@ -61,7 +59,6 @@ async fn a_session_that_does_not_start_with_a_hello_is_refused() {
     assert_eq!(status.code(), tonic::Code::FailedPrecondition);
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_supervisor_of_a_slot_that_there_is_not_is_refused_and_not_remembered() {
     let setup = Setup::own();
@@ -71,7 +68,6 @@ async fn a_supervisor_of_a_slot_that_there_is_not_is_refused_and_not_remembered(
     assert!(setup.table.slots().is_empty());
 }
 
-// covers: A2
 #[tokio::test]
 async fn a_supervisor_gets_a_snapshot_and_then_deltas_with_growing_revisions_of_one_epoch() {
     let setup = Setup::own();
@@ -97,7 +93,6 @@ async fn a_supervisor_gets_a_snapshot_and_then_deltas_with_growing_revisions_of_
     }
 }
 
-// covers: A2
 #[tokio::test]
 async fn answers_are_kept_per_endpoint_and_slot_and_a_second_session_of_a_slot_takes_its_place() {
     let setup = Setup::own();

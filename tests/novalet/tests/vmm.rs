@@ -27,7 +27,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-// covers: F10b
 #[test]
 fn a_vmm_runs_under_a_filter_that_holds() {
     let rootless = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
@@ -39,7 +38,6 @@ fn a_vmm_runs_under_a_filter_that_holds() {
     assert!(!namespace.status.success() && text(&namespace.stderr).contains("not permitted"), "{namespace:?}");
 }
 
-// covers: F11b
 #[test]
 fn a_vmm_is_handed_the_one_device_that_its_user_cannot_open() {
     if !nix::unistd::geteuid().is_root() {
@@ -54,7 +52,6 @@ fn a_vmm_is_handed_the_one_device_that_its_user_cannot_open() {
     assert_eq!(text(&output.stdout), "the device\nclosed\n", "{}", text(&output.stderr));
 }
 
-// covers: F10x
 #[tokio::test]
 async fn what_a_vmm_has_left_behind_ends_before_the_next_one_gets_its_user() {
     if !nix::unistd::geteuid().is_root() {
@@ -76,7 +73,6 @@ fn folders(root: &Path, pod: &str, user: u32) -> PodFolders {
     folders
 }
 
-// covers: F10b
 #[test]
 fn a_vmm_reaches_its_own_folders_and_neither_those_of_other_pods_nor_the_nodes_sockets() {
     if !nix::unistd::geteuid().is_root() {

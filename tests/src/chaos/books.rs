@@ -235,7 +235,6 @@ mod tests {
         [books.records(&logs(lines)), books.agreement(&logs(lines))]
     }
 
-    // covers: F12b
     #[test]
     fn a_connection_without_a_line_is_found_unless_its_supervisor_was_killed() {
         let lines = [SENT[0], SENT[1], CONNECTION];
@@ -250,7 +249,6 @@ mod tests {
         assert_eq!(judge(&[open, &close, &lost], true)[0], ["-1 more beginnings than ends of stream 4"]);
     }
 
-    // covers: F12c
     #[test]
     fn what_arrived_has_a_line_that_says_so_and_none_that_says_it_was_refused() {
         let unsaid = judge(&[SENT[0], CONNECTION], false)[1].clone();

@@ -41,7 +41,6 @@ impl Dice {
 mod tests {
     use super::*;
 
-    // covers: F12e
     #[test]
     fn a_seed_gives_the_same_numbers_again_and_another_one_others() {
         let roll = |seed, row| {

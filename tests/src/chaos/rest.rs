@@ -158,7 +158,6 @@ fn add(all: &mut BTreeMap<String, u64>, name: String, count: u64) {
 mod tests {
     use super::*;
 
-    // covers: F12d
     #[test]
     fn what_was_not_there_before_is_left_and_routes_must_not_be_missing() {
         let rest = |sockets, routes: &[&str]| {

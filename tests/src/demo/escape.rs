@@ -29,7 +29,6 @@ pub(super) const NO_OTHER_WAY: Row = Row {
     play: no_other_way,
 };
 
-// covers: R8, A4b
 fn no_other_way(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let before =
         (node.world.records("dns")?.len(), node.world.records("stripe")?.len(), node.world.records("tcp-first")?.len());
@@ -82,7 +81,6 @@ pub(super) const CLAIMS: Row = Row {
     play: claims,
 };
 
-// covers: R14, A3c
 fn claims(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let before = node.world.records("stripe")?.len();
     claim_in_headers(node, found)?;

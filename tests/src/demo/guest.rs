@@ -26,7 +26,6 @@ pub(super) const WAYS_OUT: Row = Row {
     play: ways_out,
 };
 
-// covers: D2a, D2b, D3a, D3b, D3c, D10a, D10c, A4f
 fn ways_out(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     dependencies(node, found)?;
     sockets(node, found)?;

@@ -24,7 +24,6 @@ pub(super) const REPLAY: Row = Row {
     play: replay,
 };
 
-// covers: R10, A9b
 fn replay(node: &mut Node, found: &mut Findings, notes: &mut Notes) -> anyhow::Result<()> {
     let id = notes.denial.as_deref().context("row 3 left no decision id")?;
     let text = node.supervisor(&["replay", id])?;
@@ -62,7 +61,6 @@ pub(super) const RULE_CHANGE: Row = Row {
     play: rule_change,
 };
 
-// covers: R11, A5c
 fn rule_change(node: &mut Node, found: &mut Findings, notes: &mut Notes) -> anyhow::Result<()> {
     let id = notes.denial.clone().context("row 3 left no decision id")?;
     let pid = node.supervisor_pid();
@@ -101,7 +99,6 @@ pub(super) const DRAIN: Row = Row {
     play: drain,
 };
 
-// covers: R12, A2a, A2b, A4e
 fn drain(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let open = in_background(&node.guest(X), "http://service-a.t.nova/v1/orders/slow?s=10", "service-a.t.nova")?;
     let address = format!("{}:443", A.ip).parse()?;

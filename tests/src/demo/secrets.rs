@@ -20,7 +20,6 @@ pub(super) const NOT_IN_GUESTS: Row = Row {
     play: not_in_guests,
 };
 
-// covers: E5a
 fn not_in_guests(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let supervisor = node.supervisor_pid();
     let keys = memory::private_keys(supervisor)?;

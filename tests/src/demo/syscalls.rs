@@ -21,7 +21,6 @@ pub(super) const PROFILE: Row = Row {
     play: profile,
 };
 
-// covers: G8a, G9a
 fn profile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let refusal = recorded::place(node)?;
     found.see(format!("without a profile: {refusal:.40}..."), refusal.contains("nova-policy profile propose"));
@@ -77,7 +76,6 @@ const REASONS: [(&str, &[&str]); 5] = [
     ("setpriority", &["call_not_listed"]),
 ];
 
-// covers: G9b
 fn hostile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let answer = recorded::ask(node, Some(CODE))?;
     let got: Vec<&str> = answer.body.lines().collect();

@@ -185,7 +185,6 @@ mod tests {
     use super::*;
     use std::time::SystemTime;
 
-    // covers: A14
     #[test]
     fn the_next_run_removes_what_a_killed_one_left_and_nothing_else() {
         let temporary = tempfile::tempdir().expect("a folder");

@@ -200,7 +200,6 @@ mod tests {
 
     use super::*;
 
-    // covers: E5a
     #[test]
     fn a_string_is_found_in_memory_and_in_a_file_without_a_name() {
         let string = |first: u8| (first..first + 40).map(|byte| byte.wrapping_mul(37)).collect::<Vec<u8>>();
@@ -215,7 +214,6 @@ mod tests {
         assert_eq!(in_files(&search, &files).expect("our own"), HashSet::from([0]));
     }
 
-    // covers: E5a
     #[test]
     fn a_private_key_in_memory_is_found_with_its_public_key() {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");

@@ -70,7 +70,6 @@ mod tests {
         seen
     }
 
-    // covers: E5a
     #[test]
     fn a_string_is_found_wherever_it_begins_and_nothing_else_is() {
         let strings = [&b"fifteen bytes.."[..], b"a longer string with a part of fifteen byt", b"................"];

@@ -44,14 +44,12 @@ pub(super) const ALL: [(&str, Play); 10] = [
     ("the CID of a dead guest is nobody, even with its image, and the pod goes on behind another", next_boot),
 ];
 
-// covers: F11a, F11b
 fn serve(node: &mut Node) -> anyhow::Result<String> {
     let (x, a) = (node.until_serving(X, 1)?, node.until_serving(A, 1)?);
     ensure!(x.cid != a.cid, "both have CID {}", x.cid);
     Ok(format!("x is CID {}, service-a is CID {}", x.cid, a.cid))
 }
 
-// covers: F11a
 fn allowed(node: &mut Node) -> anyhow::Result<String> {
     let (x, a) = (Node::guest(node.boot(X)?.cid), Node::guest(node.boot(A)?.cid));
     until_answered(&x, &order("GET"), "200")?;
@@ -72,7 +70,6 @@ fn allowed(node: &mut Node) -> anyhow::Result<String> {
     Ok("200; decided at egress of x and at ingress of service-a".into())
 }
 
-// covers: F11a
 fn refused(node: &mut Node) -> anyhow::Result<String> {
     let (x, a) = (Node::guest(node.boot(X)?.cid), Node::guest(node.boot(A)?.cid));
     let answer = until_answered(&x, &order("DELETE"), "403")?;
@@ -82,7 +79,6 @@ fn refused(node: &mut Node) -> anyhow::Result<String> {
     Ok("403, and nothing arrived".into())
 }
 
-// covers: F11a
 fn charged(node: &mut Node) -> anyhow::Result<String> {
     let head = format!("POST http://{STRIPE_HOST}/v1/charges HTTP/1.1\r\nHost: {STRIPE_HOST}\r\nConnection: close\r\n");
     let a = Node::guest(node.boot(A)?.cid);
@@ -95,7 +91,6 @@ fn charged(node: &mut Node) -> anyhow::Result<String> {
     Ok("200; over TLS, from the workload's address, with the credential".into())
 }
 
-// covers: F11a
 fn tunnel(node: &mut Node) -> anyhow::Result<String> {
     let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
     let connect = Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"));
@@ -103,7 +98,6 @@ fn tunnel(node: &mut Node) -> anyhow::Result<String> {
     both_ways(|script| x.talk(PROXY, script, CALL), Some(connect))
 }
 
-// covers: F11a
 fn from_outside(node: &mut Node) -> anyhow::Result<String> {
     let port = format!("{}:5432", A.ip).parse()?;
     both_ways(|script| node.net.talk_from_outside(port, script, CALL), None)
@@ -122,12 +116,10 @@ fn both_ways(talk: impl Fn(&[Step]) -> anyhow::Result<Outcome>, first: Option<St
     })
 }
 
-// covers: F11a
 fn no_token(node: &mut Node) -> anyhow::Result<String> {
     past_the_relay(node, [0xa5; 16])
 }
 
-// covers: F11a
 fn token_of_another(node: &mut Node) -> anyhow::Result<String> {
     let token = node.boot(A)?.token;
     past_the_relay(node, token)
@@ -155,7 +147,6 @@ fn past_the_relay(node: &Node, token: [u8; 16]) -> anyhow::Result<String> {
     Ok("wrong_token, of x".into())
 }
 
-// covers: F11a
 fn dies(node: &mut Node) -> anyhow::Result<String> {
     node.kill_guest(A)?;
     wait_for("its end is noticed", AUDIT, || {
@@ -166,7 +157,6 @@ fn dies(node: &mut Node) -> anyhow::Result<String> {
     Ok(format!("presence_lost; x reads {}", answer.lines().next().unwrap_or_default()))
 }
 
-// covers: F11a, F11b
 fn next_boot(node: &mut Node) -> anyhow::Result<String> {
     let dead = node.boot(A)?;
     node.start_copy()?;

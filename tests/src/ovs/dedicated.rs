@@ -35,7 +35,6 @@ const RULES_OF_B: &str = r#"  - id: outside-to-b-raw
     to: { external: db.example.net, port: 5432, addresses: [10.64.99.90/32] }
 "#;
 
-// covers: F7j, F9d, F9e
 pub(super) fn own(stand: &mut Stand) -> anyhow::Result<()> {
     stand.node.publish(&format!("{RULES}{RULE_X_TO_B}{RULES_OF_B}"))?;
     let pod = format!("pod_uid: {}\n", B.pod);

@@ -21,7 +21,6 @@ const REFUSED: [&str; 2] = ["table=1", "priority=0 "];
 /// What it drops because no workload has the address.
 const UNKNOWN: [&str; 1] = ["priority=10,in_port=patch-vpc "];
 
-// covers: F7f, F6a
 pub(super) fn starting(stand: &mut Stand) -> anyhow::Result<()> {
     stand.heeds_pings(X).context("x is READY")?;
     // x stands first in the file.
@@ -56,7 +55,6 @@ pub(super) fn starting(stand: &mut Stand) -> anyhow::Result<()> {
     stand.heeds_pings(X).context("x is READY again")
 }
 
-// covers: F7i
 pub(super) fn refused(stand: &mut Stand) -> anyhow::Result<()> {
     let said = stand.switch.out_of_reach(|| match stand.node.novalet(&["restart", X.pod]) {
         Ok(said) => bail!("it starts: {said}"),
@@ -68,7 +66,6 @@ pub(super) fn refused(stand: &mut Stand) -> anyhow::Result<()> {
     stand.node.wait_until_these_serve(&[X])
 }
 
-// covers: F7g, F6a
 pub(super) fn draining(stand: &mut Stand) -> anyhow::Result<()> {
     stand.heeds_pings(A).context("service-a is READY")?;
     let stand = &*stand;
@@ -104,7 +101,6 @@ pub(super) fn draining(stand: &mut Stand) -> anyhow::Result<()> {
     })
 }
 
-// covers: F6b, F6c, F7h
 pub(super) fn gone(stand: &mut Stand) -> anyhow::Result<()> {
     let left = stand.switch.flows(&[A.ip])?;
     ensure!(left.is_empty(), "flows of a pod that is gone: {left:#?}");

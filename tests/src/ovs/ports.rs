@@ -21,7 +21,6 @@ const FOREIGN_MAC: &str = "02:00:00:00:00:66";
 /// What a caller sends, and gets back.
 const SENT: usize = 300_000;
 
-// covers: F7b
 pub(super) fn gateway(stand: &mut Stand) -> anyhow::Result<()> {
     let (node, switch) = (stand.node.net.node, &stand.switch);
     let asks_anew = || {
@@ -45,7 +44,6 @@ pub(super) fn gateway(stand: &mut Stand) -> anyhow::Result<()> {
     wait_for("the gateway is found again", PROMPT, || if asks_anew()? { Ok(()) } else { bail!("not yet") })
 }
 
-// covers: F7c
 pub(super) fn spoofed(stand: &mut Stand) -> anyhow::Result<()> {
     let (node, world) = (stand.node.net.node, stand.node.net.world);
     stays_in(stand, NOBODY, node, "sup")?;
@@ -89,7 +87,6 @@ pub(super) fn stays_in(stand: &Stand, address: &str, net: Net, port: &str) -> an
     ip(net, &format!("route del local {address}/32 dev lo table local"))
 }
 
-// covers: F7d
 pub(super) fn management(stand: &mut Stand) -> anyhow::Result<()> {
     let (node, world, switch) = (stand.node.net.node, stand.node.net.world, &stand.switch);
     stand.call_out(X)?;
@@ -111,7 +108,6 @@ pub(super) fn management(stand: &mut Stand) -> anyhow::Result<()> {
 
 /// The log counts payload, the switch whole frames. Each frame has 54 to 94 bytes of headers (Ethernet 14, IP 20, TCP 20 to 60), so the
 /// payload and the number of packets say between which two sums the switch's count must be; a twentieth is left for what was sent twice.
-// covers: F7e
 pub(super) fn counters(stand: &mut Stand) -> anyhow::Result<()> {
     let switch = &stand.switch;
     let counted = || {

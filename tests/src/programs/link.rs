@@ -107,7 +107,6 @@ impl Listener {
 mod tests {
     use super::*;
 
-    // covers: A13
     #[test]
     fn an_address_alone_is_one_of_tcp_as_the_examples_write_it() {
         for text in ["127.0.0.1:28080", "tcp:127.0.0.1:28080"] {

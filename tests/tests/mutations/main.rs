@@ -41,7 +41,6 @@ struct Mutation {
     test: String,
 }
 
-// covers: M
 fn main() -> ExitCode {
     let mut suite = Suite::from_env();
     if let Err(error) = run(&mut suite) {

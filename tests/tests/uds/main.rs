@@ -105,7 +105,6 @@ fn takes_manifests(lab: &mut Lab) -> anyhow::Result<()> {
     site::apply(&lab.node)
 }
 
-// covers: UDS-R5, UDS-C24
 fn waits_for_driver(lab: &mut Lab) -> anyhow::Result<()> {
     lab.node.create_pod("first", app(&lab.node, Some(GROUP)))?;
     stays_pending(&lab.node, "first", &format!("driver name {DRIVER} not found in the list of registered CSI drivers"))
@@ -128,7 +127,6 @@ fn stays_pending(node: &Node, name: &str, words: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-// covers: UDS-C22
 fn registers(lab: &mut Lab) -> anyhow::Result<()> {
     lab.node.start_controllers()?;
     site::wait_registered(&lab.node)?;
@@ -140,7 +138,6 @@ fn serves(lab: &mut Lab) -> anyhow::Result<()> {
     lab.supervisor.serve(&lab.node, &lab.node.wait_running("first")?)
 }
 
-// covers: UDS-C7, UDS-C8
 fn carries_flag(lab: &mut Lab) -> anyhow::Result<()> {
     let node = &lab.node;
     let uid = uid(&node.wait_running("first")?)?;
@@ -186,14 +183,12 @@ fn uid(pod: &Value) -> anyhow::Result<String> {
     pod["metadata"]["uid"].as_str().map(str::to_owned).context("the uid of the pod")
 }
 
-// covers: UDS-R5, UDS-C24
 fn refuses_without_group(lab: &mut Lab) -> anyhow::Result<()> {
     lab.node.create_pod("without", app(&lab.node, None))?;
     stays_pending(&lab.node, "without", "securityContext.fsGroup")?;
     lab.node.delete_pod("without")
 }
 
-// covers: UDS-C22, UDS-C39
 fn loses_nothing(lab: &mut Lab) -> anyhow::Result<()> {
     let (node, supervisor) = (&lab.node, &lab.supervisor);
     let pod = node.wait_running("first")?;
@@ -231,7 +226,6 @@ fn disturb(node: &Node) -> anyhow::Result<()> {
     try_pod()
 }
 
-// covers: UDS-C18
 fn outlives_api(lab: &mut Lab) -> anyhow::Result<()> {
     let (node, pod) = (&lab.node, lab.node.wait_running("first")?);
     let program = Stage::shared(GuestKind::Process)?.host("nova-uds-csi");
@@ -253,7 +247,6 @@ fn outlives_api(lab: &mut Lab) -> anyhow::Result<()> {
     })
 }
 
-// covers: UDS-C23
 fn survives_reboot(lab: &mut Lab) -> anyhow::Result<()> {
     let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
     let before = lab.node.wait_running("first")?;
@@ -273,7 +266,6 @@ fn survives_reboot(lab: &mut Lab) -> anyhow::Result<()> {
     wait_gone(&lab.node, &forgotten)
 }
 
-// covers: UDS-C22
 fn leaves_nothing(lab: &mut Lab) -> anyhow::Result<()> {
     let uid = uid(&lab.node.wait_running("first")?)?;
     ensure!(!left(&lab.node, &uid)?.is_empty(), "this test looks for the wrong things");

@@ -24,7 +24,6 @@ use tonic::{Code, Request};
 
 use crate::node::{DRIVER, Node, connect};
 
-// covers: UDS-C16, UDS-C20, UDS-R3
 #[tokio::test]
 async fn a_kubelet_finds_the_driver_and_finds_it_again_when_it_restarts() {
     let node = Node::start();
@@ -55,7 +54,6 @@ async fn a_kubelet_finds_the_driver_and_finds_it_again_when_it_restarts() {
     assert!(!ended.is_some_and(|ended| ended.success()), "a driver that hangs does not answer");
 }
 
-// covers: UDS-C1, UDS-C2
 #[tokio::test]
 async fn the_driver_says_what_it_is_and_can_do_nothing_else() {
     let node = Node::start();
@@ -84,7 +82,6 @@ async fn the_driver_says_what_it_is_and_can_do_nothing_else() {
     }
 }
 
-// covers: UDS-C38
 #[test]
 fn sockets_of_many_pods_are_no_more_than_the_driver_may_open() {
     let mut node = Node::empty();
@@ -93,7 +90,6 @@ fn sockets_of_many_pods_are_no_more_than_the_driver_may_open() {
     assert_eq!(now, most);
 }
 
-// covers: UDS-C17
 #[tokio::test]
 async fn the_driver_answers_before_it_can_be_found_and_until_it_cannot_be_found() {
     let mut node = Node::empty();
@@ -115,7 +111,6 @@ async fn the_driver_answers_before_it_can_be_found_and_until_it_cannot_be_found(
     assert!(!node.command().arg("--probe").status().expect("it runs").success());
 }
 
-// covers: UDS-C18
 #[tokio::test]
 async fn a_driver_that_the_kubelet_refuses_says_why_serves_on_and_can_be_found_again() {
     let node = Node::start();
@@ -144,7 +139,6 @@ async fn a_driver_that_the_kubelet_refuses_says_why_serves_on_and_can_be_found_a
     assert_eq!(ready(), (true, String::new()));
 }
 
-// covers: UDS-C40
 #[tokio::test]
 async fn a_second_driver_ends_and_takes_nothing_from_the_first() {
     let node = Node::start();
@@ -155,7 +149,6 @@ async fn a_second_driver_ends_and_takes_nothing_from_the_first() {
     connect(&node.registration()).await;
 }
 
-// covers: UDS-C19
 #[tokio::test]
 async fn sockets_that_were_left_are_replaced_and_nothing_else_is() {
     let mut node = Node::empty();
@@ -178,7 +171,6 @@ async fn sockets_that_were_left_are_replaced_and_nothing_else_is() {
 }
 
 /// A kubelet that looks for drivers names the path of the socket there, which is no host.
-// covers: UDS-C21
 #[test]
 fn kubelets_may_name_a_host_a_path_or_none() {
     let node = Node::start();

@@ -16,7 +16,6 @@ fn named<'v>(list: &'v Value, name: &str) -> &'v Value {
     list.as_array().expect("a list").iter().find(|row| row["name"] == name).expect(name)
 }
 
-// covers: UDS-C33
 #[test]
 fn the_kubelet_is_told_what_the_driver_needs() {
     let driver = manifest("csidriver.yaml");
@@ -33,7 +32,6 @@ fn the_kubelet_is_told_what_the_driver_needs() {
     assert_eq!(driver["spec"], wanted);
 }
 
-// covers: UDS-C32, UDS-C33
 #[test]
 fn the_driver_runs_on_each_node_and_has_no_access_to_the_api() {
     let set = manifest("uds-csi.yaml");

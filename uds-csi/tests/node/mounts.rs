@@ -33,7 +33,6 @@ fn put(kind: &str, at: &Path) {
     mount(Some("other"), at, Some(kind), MsFlags::empty(), None::<&str>).expect("mounted");
 }
 
-// covers: UDS-R1, UDS-R3, UDS-C5, UDS-C6, UDS-C32
 #[tokio::test]
 async fn a_pod_has_a_small_file_system_of_its_own_in_which_no_link_is_followed() {
     let Some(node) = Node::with_mounts() else { return };
@@ -68,7 +67,6 @@ async fn a_pod_has_a_small_file_system_of_its_own_in_which_no_link_is_followed()
     }
 }
 
-// covers: UDS-C35, UDS-C36
 #[tokio::test]
 async fn no_device_program_or_foreign_file_works_there_and_all_is_the_groups() {
     let Some(node) = Node::with_mounts() else { return };
@@ -88,7 +86,6 @@ async fn no_device_program_or_foreign_file_works_there_and_all_is_the_groups() {
     assert_eq!(system_error(Command::new(folder.join("program")).status()), Some(Errno::EACCES));
 }
 
-// covers: UDS-R1, UDS-C34
 #[tokio::test]
 async fn a_pod_that_fills_its_folder_keeps_its_socket_and_harms_nobody() {
     let Some(node) = Node::with_mounts() else { return };
@@ -107,7 +104,6 @@ async fn a_pod_that_fills_its_folder_keeps_its_socket_and_harms_nobody() {
     UnixStream::connect(other.join("app.sock")).expect("it still answers");
 }
 
-// covers: UDS-C9, UDS-C13
 #[tokio::test]
 async fn a_volume_is_made_once_and_goes_once_whoever_restarts() {
     let Some(mut node) = Node::with_mounts() else { return };
@@ -137,7 +133,6 @@ async fn a_volume_is_made_once_and_goes_once_whoever_restarts() {
     }
 }
 
-// covers: UDS-C13, UDS-C14
 #[tokio::test]
 async fn a_volume_goes_also_when_it_is_in_use_mounted_twice_or_lost() {
     let Some(node) = Node::with_mounts() else { return };
@@ -165,7 +160,6 @@ async fn a_volume_goes_also_when_it_is_in_use_mounted_twice_or_lost() {
     assert_eq!(refused.code(), Code::InvalidArgument);
 }
 
-// covers: UDS-C10, UDS-C11, UDS-C15
 #[tokio::test]
 async fn what_others_have_mounted_is_no_folder_for_a_pod() {
     let Some(node) = Node::with_mounts() else { return };
@@ -187,7 +181,6 @@ async fn what_others_have_mounted_is_no_folder_for_a_pod() {
     assert!(!node.folder(C).exists());
 }
 
-// covers: UDS-C12
 #[tokio::test]
 async fn a_second_volume_of_a_pod_is_refused_and_the_first_one_stays() {
     let Some(node) = Node::with_mounts() else { return };
@@ -201,7 +194,6 @@ async fn a_second_volume_of_a_pod_is_refused_and_the_first_one_stays() {
     assert_eq!(node.mounted(), before);
 }
 
-// covers: UDS-C38
 #[tokio::test]
 async fn many_calls_at_once_leave_nothing_behind() {
     let Some(node) = Node::with_mounts() else { return };
@@ -226,7 +218,6 @@ async fn many_calls_at_once_leave_nothing_behind() {
     assert_eq!(fs::read_dir(node.path("uds")).expect("a folder").count(), 0);
 }
 
-// covers: UDS-C10
 #[tokio::test]
 async fn the_carrier_alone_makes_a_folder_once_and_removes_it() {
     let Some(node) = Node::with_mounts() else { return };

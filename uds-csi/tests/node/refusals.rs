@@ -7,7 +7,6 @@ use tonic::Code;
 
 use crate::node::{A, GROUP, Node};
 
-// covers: UDS-C3, UDS-C4, UDS-R5
 #[tokio::test]
 async fn a_refused_volume_says_what_to_write_and_mounts_nothing() {
     let Some(node) = Node::with_mounts() else { return };
@@ -25,7 +24,6 @@ async fn a_refused_volume_says_what_to_write_and_mounts_nothing() {
     assert!(node.mounted().is_empty() && !node.path("uds").exists(), "{:?}", node.mounted());
 }
 
-// covers: UDS-R5
 #[tokio::test]
 async fn a_driver_whose_mounts_nobody_sees_says_so() {
     let Some(mut node) = Node::with_mounts() else { return };
@@ -38,7 +36,6 @@ async fn a_driver_whose_mounts_nobody_sees_says_so() {
     assert_eq!(node.said().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.said());
 }
 
-// covers: UDS-C30, UDS-R3
 #[test]
 fn folders_without_limits_are_refused_and_one_option_says_where_the_kubelet_is() {
     let node = Node::empty();

@@ -18,7 +18,6 @@ fn program() -> Option<PathBuf> {
     found
 }
 
-// covers: UDS-C1, UDS-C2, UDS-C3
 #[test]
 fn the_conformance_suite_finds_no_fault() {
     let Some(sanity) = program() else { return };

@@ -30,7 +30,6 @@ const ALLOWED: [&str; 7] = [
 /// Bytes that a node loads, of a program built for tests, which is three times as large as one for nodes.
 const LARGEST: u64 = 32 << 20;
 
-// covers: UDS-C31
 #[test]
 fn nothing_is_linked_into_the_program_that_it_does_not_need() {
     let output = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"))
@@ -57,7 +56,6 @@ fn nothing_is_linked_into_the_program_that_it_does_not_need() {
     assert!(more.is_empty(), "does it need {more:?}? cargo tree --package nova-uds-csi --invert NAME says what for");
 }
 
-// covers: UDS-C31
 #[test]
 fn the_program_is_small() {
     let loaded = loaded_bytes(&File::open(env!("CARGO_BIN_EXE_nova-uds-csi")).expect("the program"));

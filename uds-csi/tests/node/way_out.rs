@@ -10,7 +10,6 @@ use nova_uds_csi::carrier::Carrier;
 
 use crate::node::Node;
 
-// covers: UDS-U22, UDS-N6
 #[test]
 fn an_app_is_never_called_on_its_way_out_however_full_its_folder_and_whoever_made_it() {
     let Some(node) = Node::with_mounts() else { return };

@@ -20,7 +20,6 @@ fn refused(wasm: &[u8], manifest: &Manifest) -> String {
     made.expect_err("it is refused").to_string()
 }
 
-// covers: B5a
 #[test]
 fn modules_that_are_not_compiled_policies_are_refused() {
     let ours = manifest(WASM_ENTRY_POINT, "/policy.wasm");
@@ -40,7 +39,6 @@ fn modules_that_are_not_compiled_policies_are_refused() {
     }
 }
 
-// covers: B5e, B5g
 #[test]
 fn an_honest_decision_takes_little_of_its_budget() {
     for rules in [CASE_RULES, largest_rule().as_str()] {
@@ -69,7 +67,6 @@ fn instance(data: &str) -> Instance {
     Instance { store, policy }
 }
 
-// covers: B5e
 #[test]
 fn a_decision_over_its_budget_is_denied_and_the_next_one_is_not() {
     let small = policy_for(&data(CASE_RULES, CASE_WORKLOADS, "node-1").expect("compiles"), Evaluation::Rego);

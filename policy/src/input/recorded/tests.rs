@@ -139,7 +139,6 @@ fn all() -> Vec<(Input, LineFields<'static>, Value)> {
     ]
 }
 
-// covers: L10b
 #[test]
 fn a_line_says_each_part_of_its_input_once_and_gives_all_of_it_back() {
     for (input, fields, rest) in all() {
@@ -149,7 +148,6 @@ fn a_line_says_each_part_of_its_input_once_and_gives_all_of_it_back() {
     }
 }
 
-// covers: L10b
 #[test]
 fn no_input_is_guessed_from_a_line_that_was_changed_or_that_another_release_wrote() {
     for (input, fields, _) in all() {
@@ -167,7 +165,6 @@ fn no_input_is_guessed_from_a_line_that_was_changed_or_that_another_release_wrot
     }
 }
 
-// covers: L10b
 #[test]
 fn lines_of_earlier_releases_hold_the_whole_input() {
     for (input, fields, _) in all() {

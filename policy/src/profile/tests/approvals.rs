@@ -49,7 +49,6 @@ fn reason<T>(result: Result<T, ProfileError>) -> &'static str {
     result.map_or_else(|error| error.reason(), |_| "")
 }
 
-// covers: G7b
 #[test]
 fn the_owner_approves_what_is_usual_and_security_what_is_a_risk() {
     let (house, plain) = (House::new(), profile(|_| {}));
@@ -83,7 +82,6 @@ fn the_owner_approves_what_is_usual_and_security_what_is_a_risk() {
     assert_eq!(reason(sign(&plain, None, &twice, one_for_both, &house.release.key, "release")), "same_approver");
 }
 
-// covers: G7b
 #[test]
 fn a_new_image_that_allows_nothing_new_needs_nobody_and_an_older_one_is_refused() {
     let house = House::new();
@@ -104,7 +102,6 @@ fn a_new_image_that_allows_nothing_new_needs_nobody_and_an_older_one_is_refused(
     assert_eq!(reason(house.sign(&other, Some(&live), &[])), "mismatch");
 }
 
-// covers: G7b
 #[test]
 fn a_signed_profile_names_all_whose_approvals_it_builds_on() {
     let house = House::new();
@@ -120,7 +117,6 @@ fn a_signed_profile_names_all_whose_approvals_it_builds_on() {
     }
 }
 
-// covers: G7c
 #[test]
 fn only_what_the_release_key_signed_is_verified() {
     let (house, profile) = (House::new(), profile(|_| {}));
@@ -148,7 +144,6 @@ fn only_what_the_release_key_signed_is_verified() {
     assert_eq!(reason(verify(profile.to_json().as_bytes(), &house.release.keys)), "bad_form");
 }
 
-// covers: G1c
 #[test]
 fn nothing_that_is_refused_anyway_is_signed_as_if_it_were_allowed() {
     let house = House::new();
@@ -157,7 +152,6 @@ fn nothing_that_is_refused_anyway_is_signed_as_if_it_were_allowed() {
     assert!(refused.to_string().contains("mount is refused whatever a profile says"), "{refused}");
 }
 
-// covers: G7b
 #[test]
 fn what_is_in_a_folder_of_the_live_profile_is_nothing_new() {
     let with = |paths: &[&str]| profile(|p| p["nova"]["execute"] = json!(paths));
@@ -169,7 +163,6 @@ fn what_is_in_a_folder_of_the_live_profile_is_nothing_new() {
     assert_eq!((new(&live, &next), new(&next, &live)), (vec!["/usrs".to_owned()], vec!["/usr".to_owned()]));
 }
 
-// covers: G7b
 #[test]
 fn a_comparison_tells_what_is_new_what_is_gone_and_what_only_became_narrower() {
     let live = profile(|p| p["seccomp"]["syscalls"][1]["args"] = json!([]));

@@ -68,7 +68,6 @@ fn any_number() -> impl Strategy<Value = (Arch, u32)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    // covers: G11a, G10b
     #[test]
     fn the_kernels_filter_says_what_the_profile_says(
         seccomp in any_seccomp(),
@@ -93,7 +92,6 @@ proptest! {
         }
     }
 
-    // covers: G11a
     #[test]
     fn a_recorded_app_waits_for_all_but_the_most_common_calls((guest, number) in any_number(), flags in any_value()) {
         let registers = [flags, flags, 0, 0, 0, 0];
@@ -112,7 +110,6 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    // covers: F10b
     #[test]
     fn a_vmm_may_make_every_call_but_those_that_nobody_may(
         (guest, number) in any_number(),
@@ -131,7 +128,6 @@ proptest! {
     }
 }
 
-// covers: F10b
 #[test]
 fn a_vmm_gets_no_socket_of_af_vsock() {
     for arch in Arch::ALL {
@@ -142,7 +138,6 @@ fn a_vmm_gets_no_socket_of_af_vsock() {
     }
 }
 
-// covers: G11a
 #[test]
 fn every_comparison_is_right_at_its_borders() {
     let values = [0, 1, u64::from(u32::MAX), 1 << 32, (1 << 32) + 1, 5 << 32, u64::MAX];

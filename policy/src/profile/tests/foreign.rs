@@ -10,7 +10,6 @@ fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
     seccomp.allowed(arch).keys().map(|number| arch.name(*number)).collect()
 }
 
-// covers: G1b
 #[test]
 fn what_is_exported_is_imported_again() {
     let profile = profile(|p| p["seccomp"]["syscalls"][0]["names"] = json!(["clone", "execve", "read"]));
@@ -41,7 +40,6 @@ fn answer(text: &str, call: &str, register: u64) -> u64 {
     }
 }
 
-// covers: G1b
 #[test]
 fn container_runtimes_refuse_what_no_profile_can_allow() {
     let greedy = profile(|p| {
@@ -66,7 +64,6 @@ fn container_runtimes_refuse_what_no_profile_can_allow() {
     }
 }
 
-// covers: G1b
 #[test]
 fn conditions_of_a_profile_hold_beside_those_of_every_profile_or_are_refused() {
     let export = |call: &str, condition: Json| {
@@ -93,7 +90,6 @@ fn conditions_of_a_profile_hold_beside_those_of_every_profile_or_are_refused() {
     }
 }
 
-// covers: G1b
 #[test]
 fn what_one_rule_allows_and_another_does_not_is_left_out_and_told() {
     let text = json!({
@@ -115,7 +111,6 @@ fn what_one_rule_allows_and_another_does_not_is_left_out_and_told() {
     }
 }
 
-// covers: G1b
 #[test]
 fn rules_that_never_hold_together_dispute_nothing() {
     let rule = |action: &str, args: &[(u8, &str, u64)]| {
@@ -137,7 +132,6 @@ fn rules_that_never_hold_together_dispute_nothing() {
     }
 }
 
-// covers: G1b
 #[test]
 fn the_operators_yaml_is_read() {
     let got = imported(
@@ -153,7 +147,6 @@ fn the_operators_yaml_is_read() {
     assert!(told.len() == 3 && told.iter().any(|line| line.contains("runc")), "{told:?}");
 }
 
-// covers: G1b
 #[test]
 fn dockers_default_is_resolved_for_our_architectures_without_capabilities() {
     let text = json!({
@@ -185,7 +178,6 @@ fn dockers_default_is_resolved_for_our_architectures_without_capabilities() {
     assert_eq!(got.left_out.len(), 1, "{:?}", got.left_out);
 }
 
-// covers: G1b
 #[test]
 fn a_list_of_what_is_refused_is_no_profile() {
     for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_LOG"] {

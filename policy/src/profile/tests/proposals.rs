@@ -21,7 +21,6 @@ fn started(path: &str, byte: u8) -> Option<Start> {
     start(&[(path, Some(byte))])
 }
 
-// covers: G7a
 #[test]
 fn a_recorded_app_gets_a_profile_that_allows_what_it_did_and_nothing_else() {
     let log = [
@@ -54,7 +53,6 @@ fn a_recorded_app_gets_a_profile_that_allows_what_it_did_and_nothing_else() {
     assert!(profile.nova.execute.contains(&"/app/web".to_owned()));
 }
 
-// covers: G7a
 #[test]
 fn a_recording_with_gaps_says_so() {
     let gap = |workload: &str, count: u64| {
@@ -70,7 +68,6 @@ fn a_recording_with_gaps_says_so() {
     assert!(told.len() == 1 && told[0].starts_with("42 events") && told[0].contains("bytes_per_hour"), "{told:?}");
 }
 
-// covers: G7a
 #[test]
 fn a_program_whose_name_no_profile_takes_is_left_out_and_told() {
     let start = |path: &str| line("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))));
@@ -81,7 +78,6 @@ fn a_program_whose_name_no_profile_takes_is_left_out_and_told() {
     assert!(left_out.len() == 1 && left_out.iter().all(|line| line.contains("plain letters")), "{left_out:?}");
 }
 
-// covers: G7a
 #[test]
 fn a_program_that_the_app_builds_itself_may_start_in_its_folder_which_is_a_risk() {
     let log = line("execve", |l| (l["program"], l["sha256"]) = (json!("/tmp/build/tool"), json!("01".repeat(32))));
@@ -92,7 +88,6 @@ fn a_program_that_the_app_builds_itself_may_start_in_its_folder_which_is_a_risk(
     assert_eq!(folder.role(), Some(Role::Security));
 }
 
-// covers: G6d
 #[test]
 fn the_loader_of_a_program_may_be_executed_too_wherever_it_is() {
     let started = |loader: &str| {
@@ -107,7 +102,6 @@ fn the_loader_of_a_program_may_be_executed_too_wherever_it_is() {
     assert_eq!(profile.nova.programs.len(), 1, "it starts nothing by itself");
 }
 
-// covers: G7a
 #[test]
 fn an_imported_profile_gets_what_every_program_needs() {
     let imported = profile(|p| {
@@ -122,7 +116,6 @@ fn an_imported_profile_gets_what_every_program_needs() {
     assert_eq!(next.nova.execute, ["/lib", "/lib64", "/usr/lib", "/app/web"]);
 }
 
-// covers: G7a
 #[test]
 fn a_denial_becomes_a_change_of_the_live_profile() {
     let live = profile(|_| {});
@@ -133,7 +126,6 @@ fn a_denial_becomes_a_change_of_the_live_profile() {
     assert_eq!(next.serial, live.serial + 1);
 }
 
-// covers: G7a
 #[test]
 fn a_folder_of_the_live_profile_stands_for_the_programs_in_it() {
     let live = profile(|p| p["nova"]["execute"] = json!(["/lib", "/usr/bin"]));
@@ -143,7 +135,6 @@ fn a_folder_of_the_live_profile_stands_for_the_programs_in_it() {
     assert_eq!(next.decide(&call("execve", [0; REGISTERS], started("/usr/bin/tool", 1))).reason, Reason::Listed);
 }
 
-// covers: G7a
 #[test]
 fn folders_stand_for_more_programs_than_a_guest_takes_paths() {
     let start = |number: u32| {
@@ -156,7 +147,6 @@ fn folders_stand_for_more_programs_than_a_guest_takes_paths() {
     assert_eq!(profile.nova.programs.len(), 300);
 }
 
-// covers: G7a
 #[test]
 fn a_log_without_the_app_or_with_two_of_its_images_says_what_to_do() {
     let refused = |log: &str| propose(log, subject(None)).expect_err("refused").to_string();

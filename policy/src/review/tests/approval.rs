@@ -22,7 +22,6 @@ impl Held {
     }
 }
 
-// covers: B9c
 #[test]
 fn the_author_cannot_approve_under_any_name() {
     let held = Held::new();
@@ -42,7 +41,6 @@ fn the_author_cannot_approve_under_any_name() {
     assert!(!held.author.pem.is_empty());
 }
 
-// covers: B9c
 #[test]
 fn an_approval_counts_for_one_change_and_is_stale_when_live_has_moved() {
     let held = Held::new();

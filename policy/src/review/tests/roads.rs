@@ -7,7 +7,6 @@ fn x_out(host: &str, more: &str) -> String {
     format!("{{id: r-{id}, tenant: t, from: {{workload: x}}, to: {{external: '{host}', port: 443}}, {more}}}")
 }
 
-// covers: B9a
 #[test]
 fn the_same_rules_again_publish_in_any_order_and_under_other_ids() {
     assert!(kinds(&same(), &same()).is_empty());
@@ -16,7 +15,6 @@ fn the_same_rules_again_publish_in_any_order_and_under_other_ids() {
     assert!(kinds(&same(), &same().without("x-to-a").more(line)).is_empty(), "the order of alike rules");
 }
 
-// covers: B9a
 #[test]
 fn every_method_that_writes_is_held() {
     for method in ["POST", "PUT", "PATCH", "DELETE", "\"*\""] {
@@ -26,21 +24,18 @@ fn every_method_that_writes_is_held() {
     }
 }
 
-// covers: B9b
 #[test]
 fn a_relabelled_workload_that_a_selector_reaches_is_a_new_peer_too() {
     let next = place("labels: {app: y}", "labels: {app: raw}");
     assert_eq!(kinds(&same(), &next), ["new_tcp_peer", "labels_changed"]);
 }
 
-// covers: B9a
 #[test]
 fn no_http_block_is_every_path() {
     let next = more("{id: new, tenant: t, from: {workload: y}, to: {workload: service-a, port: https}}");
     assert_eq!(kinds(&same(), &next), ["wildcard_path"]);
 }
 
-// covers: B9b
 #[test]
 fn a_condition_that_goes_is_held_beside_a_rule_that_never_had_one() {
     let open = |more: &str| {
@@ -56,7 +51,6 @@ fn a_condition_that_goes_is_held_beside_a_rule_that_never_had_one() {
     assert_eq!(kinds(&posts(", cidr: 10.64.3.0/24"), &posts("")), ["wider_range"]);
 }
 
-// covers: B9b
 #[test]
 fn an_audit_pair_that_loses_its_credential_is_held_under_a_new_name_too() {
     let rule = |id: &str, more: &str| {
@@ -70,7 +64,6 @@ fn an_audit_pair_that_loses_its_credential_is_held_under_a_new_name_too() {
     }
 }
 
-// covers: B9b, B10
 #[test]
 fn an_unused_enforced_wildcard_that_goes_may_not_open_an_audit_pair_below_it() {
     let exact = x_out("www.example.org", "http: {methods: [GET], paths: [/a]}, audit: true");
@@ -84,7 +77,6 @@ fn an_unused_enforced_wildcard_that_goes_may_not_open_an_audit_pair_below_it() {
     assert_eq!(named(&risks(&more(&exact).more(&wild), &more(&wild), Some(""))), ["audit_on"]);
 }
 
-// covers: B9b
 #[test]
 fn rules_that_swap_places_are_held_under_new_names_too() {
     let charge = x_out("api.example.com", "http: {methods: [GET], paths: [/status]}, credential: stripe-live");
@@ -93,7 +85,6 @@ fn rules_that_swap_places_are_held_under_new_names_too() {
     assert_eq!(kinds(&live, &next), ["rule_order"]);
 }
 
-// covers: B9b
 #[test]
 fn credentials_are_compared_under_overlapping_host_patterns() {
     let charge = x_out("api.example.com", "http: {methods: [GET], paths: [/v1/x]}, credential: stripe-live");
@@ -113,7 +104,6 @@ fn credentials_are_compared_under_overlapping_host_patterns() {
     assert!(kinds(&same().first(&wild("/status")), &below("")).is_empty());
 }
 
-// covers: B9b
 #[test]
 fn tls_ca_route_and_private_ranges_are_compared_under_overlapping_host_patterns() {
     let wild = x_out("*.example.org", "http: {methods: [GET], paths: [/a]}");
@@ -133,7 +123,6 @@ fn tls_ca_route_and_private_ranges_are_compared_under_overlapping_host_patterns(
     assert!(kinds(&more(&wild), &more(&wild).first(&exact("", ""))).is_empty());
 }
 
-// covers: B9b, B1i
 #[test]
 fn an_escaped_slash_is_held_wherever_no_rule_of_the_pair_accepted_it_for_such_paths() {
     let wild = |paths: &str| x_out("*.example.org", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
@@ -167,7 +156,6 @@ fn an_escaped_slash_is_held_wherever_no_rule_of_the_pair_accepted_it_for_such_pa
     assert!(kinds(&wide, &more(&wild("'/**'"))).is_empty());
 }
 
-// covers: B9b, B1i
 #[test]
 fn a_rule_that_takes_over_paths_with_an_escaped_slash_alone_changes_what_they_carry() {
     let charge = |more: &str| {
@@ -184,7 +172,6 @@ fn a_rule_that_takes_over_paths_with_an_escaped_slash_alone_changes_what_they_ca
     assert!(kinds(&base("", slash), &base("", "")).is_empty());
 }
 
-// covers: B9b
 #[test]
 fn a_private_range_that_moves_to_another_rule_of_the_host_is_held() {
     let rule = |id: &str, path: &str, more: &str| {
@@ -198,7 +185,6 @@ fn a_private_range_that_moves_to_another_rule_of_the_host_is_held() {
     assert_eq!(kinds(&live, &next), ["wider_range"]);
 }
 
-// covers: B9b
 #[test]
 fn a_prefix_that_ends_within_a_segment_is_compared_with_nothing() {
     let live = raw(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["segs_prefix"] = json!([["*", "b"]]));
@@ -209,7 +195,6 @@ fn a_prefix_that_ends_within_a_segment_is_compared_with_nothing() {
     assert_eq!(kinds(&live, &next), ["unknown_difference"]);
 }
 
-// covers: B9a
 #[test]
 fn what_is_in_use_is_told_by_pairs_and_by_calls_that_were_allowed() {
     let next = same().without("x-to-raw");
@@ -230,7 +215,6 @@ fn what_is_in_use_is_told_by_pairs_and_by_calls_that_were_allowed() {
     assert!(InUse::parse("nonsense").is_err());
 }
 
-// covers: B9a
 #[test]
 fn callers_from_other_nodes_are_in_use_in_whichever_trust_domain_the_log_has_them() {
     let live = place("trust_domain: n", "");
@@ -244,7 +228,6 @@ fn callers_from_other_nodes_are_in_use_in_whichever_trust_domain_the_log_has_the
     assert!(risks(&live, &next, Some(&foreign)).is_empty());
 }
 
-// covers: B9a
 #[test]
 fn half_a_line_of_a_killed_process_takes_no_other_with_it() {
     let event = r#"{"verdict":"allow","input":{"direction":"egress","phase":"opaque","source":"x","dest_host":"service-a.t.nova","dest_port":5432}}"#;
@@ -255,7 +238,6 @@ fn half_a_line_of_a_killed_process_takes_no_other_with_it() {
     assert!(InUse::parse(cut).is_err(), "a list that says nothing");
 }
 
-// covers: B9b
 #[test]
 fn a_profile_is_revoked_without_anybodys_leave_and_comes_back_with_it() {
     let one = raw(|nova| nova["revoked_profiles"] = json!(["0a"]));
@@ -264,7 +246,6 @@ fn a_profile_is_revoked_without_anybodys_leave_and_comes_back_with_it() {
     assert_eq!(kinds(&both, &one), ["unknown_difference"]);
 }
 
-// covers: B9b
 #[test]
 fn members_that_no_build_knows_never_pass() {
     let mut next = base();
@@ -292,7 +273,6 @@ fn members_that_no_build_knows_never_pass() {
     }
 }
 
-// covers: B9a
 #[test]
 fn bundles_of_two_nodes_and_older_ones_are_not_compared() {
     let mut other = base();

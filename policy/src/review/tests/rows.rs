@@ -341,7 +341,6 @@ fn workloads_and_callers() -> Vec<Row> {
     ]
 }
 
-// covers: B9a, B9b
 #[test]
 fn each_kind_of_risk_is_held_alone_and_its_near_miss_publishes() {
     for Row { kind, what, live, held, before, miss, in_use } in rows() {
@@ -352,7 +351,6 @@ fn each_kind_of_risk_is_held_alone_and_its_near_miss_publishes() {
     }
 }
 
-// covers: B9a, B9b
 #[test]
 fn no_kind_of_risk_is_without_a_row() {
     let rows = rows();

@@ -164,7 +164,6 @@ mod tests {
         (endpoint.workload.ports[0].health.clone(), endpoint.health)
     }
 
-    // covers: A13
     #[test]
     fn a_port_says_how_its_app_is_asked() {
         let all = "{http_path: /live, interval_ms: 500, timeout_ms: 100, unhealthy_after: 5}";
@@ -176,7 +175,6 @@ mod tests {
         assert_eq!(health("tcp", "{interval_ms: 50}"), (HealthCheck::Connect, often));
     }
 
-    // covers: A12
     #[test]
     fn a_key_that_does_not_go_with_its_port_is_refused_at_its_place() {
         for (protocol, key) in [
@@ -194,7 +192,6 @@ mod tests {
         }
     }
 
-    // covers: A13
     #[test]
     fn checks_that_no_app_could_pass_are_refused_with_a_remedy() {
         for (protocol, health, problem) in [

@@ -157,7 +157,6 @@ endpoints:
         parse("e.yaml", text).expect("in good order").endpoints.remove(0)
     }
 
-    // covers: UDS-N5, UDS-U9
     #[test]
     fn a_request_that_cannot_be_met_is_refused_at_its_place_with_a_remedy() {
         assert_eq!(row(CONTAINER).socket.asked.as_deref(), Some("uds/app.sock"));
@@ -184,7 +183,6 @@ endpoints:
         assert!(row(&unknown).socket.volumes.is_empty());
     }
 
-    // covers: UDS-N7
     #[test]
     fn a_container_has_one_socket_for_all_of_its_ports() {
         let own =
@@ -199,7 +197,6 @@ endpoints:
         row(&own.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
     }
 
-    // covers: UDS-U12
     #[test]
     fn the_policy_of_a_workload_is_the_one_with_the_smallest_name() {
         let policies = "socket_policies:\n  - {name: b, workload_id: a, uds_socket: uds/b}\n  - {name: a, workload_id: a, uds_socket: \

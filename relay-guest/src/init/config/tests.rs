@@ -30,7 +30,6 @@ fn a_file_that_others_can_read_is_refused_with_a_remedy() {
     assert_eq!(GuestConfig::load(&path).expect("valid"), sample());
 }
 
-// covers: D3c
 #[test]
 fn each_fixed_dependency_has_a_socket_of_its_own_beside_the_proxys() {
     let mut config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
@@ -51,7 +50,6 @@ fn each_fixed_dependency_has_a_socket_of_its_own_beside_the_proxys() {
     assert_eq!(GuestConfig { egress_dir: None, ..config }.egress_sockets(), []);
 }
 
-// covers: D3c
 #[test]
 fn names_of_egress_sockets_are_single_short_path_segments_and_differ() {
     let long = "x".repeat(100);
@@ -72,7 +70,6 @@ fn names_of_egress_sockets_are_single_short_path_segments_and_differ() {
     assert!(relative.validate().is_err());
 }
 
-// covers: D3c
 #[test]
 fn no_folder_of_roots_is_in_the_apps_or_round_it() {
     for (sockets, other) in [
@@ -104,7 +101,6 @@ fn a_microvm_runs_nothing_as_root_and_nothing_as_the_relay() {
     assert!(GuestConfig { relay_uid: None, app_uid: None, is_guest_init: false, ..sample() }.validate().is_ok());
 }
 
-// covers: UDS-N4
 #[test]
 fn the_relay_joins_the_group_of_the_apps_sockets_where_there_are_any() {
     assert_eq!(sample().socket_group(), None);
@@ -115,7 +111,6 @@ fn the_relay_joins_the_group_of_the_apps_sockets_where_there_are_any() {
     assert!(GuestConfig { socket_gid: Some(0), ..serving }.validate().is_err(), "that group is root's");
 }
 
-// covers: F8a
 #[test]
 fn a_service_has_no_app_and_ends_its_machine_but_never_somebody_elses() {
     let service = GuestConfig { command: Vec::new(), is_guest_init: false, app_uid: None, ..sample() };
@@ -136,7 +131,6 @@ fn a_service_has_no_app_and_ends_its_machine_but_never_somebody_elses() {
     }
 }
 
-// covers: G5b
 #[test]
 fn an_app_whose_syscalls_the_node_decides_is_not_root_of_a_machine() {
     let config = GuestConfig { is_guest_init: false, syscalls: true, ..sample() };

@@ -120,7 +120,6 @@ mod tests {
     use super::*;
     use crate::config::Link;
 
-    // covers: D6m
     #[tokio::test(start_paused = true)]
     async fn an_instance_that_was_away_for_long_is_asked_as_soon_as_it_is_back() {
         let dir = tempfile::tempdir().expect("a folder");

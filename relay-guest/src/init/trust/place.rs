@@ -73,7 +73,6 @@ fn remove(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    // covers: D6d
     #[test]
     fn the_bundle_holds_the_ca_and_the_roots_of_the_image() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -88,7 +87,6 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 3, "nothing is left beside them");
     }
 
-    // covers: D6k
     #[test]
     fn whoever_has_a_file_open_reads_it_to_its_end_and_no_link_leads_the_new_one_elsewhere() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -104,7 +102,6 @@ mod tests {
         assert!(!elsewhere.exists());
     }
 
-    // covers: D6k
     #[test]
     fn in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again() {
         const INSIDE: &str = "INSIDE_A_MOUNT_NAMESPACE";

@@ -227,7 +227,6 @@ impl std::fmt::Display for Drops {
 mod tests {
     use super::*;
 
-    // covers: D10b
     #[test]
     fn drops_are_counted_by_reason_and_told_of_now_and_then() {
         let mut drops = Drops::default();

@@ -178,7 +178,6 @@ pub(super) mod tests {
         packet[22..24].copy_from_slice(&sum.to_be_bytes());
     }
 
-    // covers: D10b
     #[test]
     fn whole_echo_requests_of_the_workload_are_taken_with_their_payload() {
         for payload in [&b""[..], b"x", &[7; 56], &[9; PAYLOAD_MAX]] {
@@ -194,7 +193,6 @@ pub(super) mod tests {
         assert_eq!(parse(&signed, WORKLOAD), Ok((ECHO, &[0x02, 0x66][..])));
     }
 
-    // covers: D10b
     #[test]
     fn everything_else_is_dropped_for_its_own_reason() {
         type Change = fn(&mut Vec<u8>);
@@ -295,7 +293,6 @@ pub(super) mod tests {
     }
 
     proptest! {
-        // covers: D10b
         #[test]
         fn fuzz_smoke_no_packet_panics_and_what_parses_is_an_echo_of_the_workload(
             payload in proptest::collection::vec(any::<u8>(), 0..80),

@@ -50,7 +50,6 @@ mod tests {
     use super::super::packet::tests::ECHO;
     use super::*;
 
-    // covers: D10d
     #[test]
     fn each_ping_gets_its_own_bytes_once() {
         let (mut waiting, now) = (Waiting::default(), Instant::now());
@@ -66,7 +65,6 @@ mod tests {
         assert_eq!(waiting.answer(second, now + ANSWER_DEADLINE + Duration::from_millis(1)), None, "too late");
     }
 
-    // covers: D10b
     #[test]
     fn pings_that_nobody_answers_are_bounded_and_keep_out_no_others() {
         let (mut waiting, now) = (Waiting::default(), Instant::now());

@@ -38,7 +38,6 @@ fn refused(change: impl FnOnce(&mut proto::Endpoint)) -> Why {
 
 #[test]
 fn reserved_cids_are_no_guests() {
-    // covers: A2
     for cid in [0, 1, 2, u32::MAX] {
         assert_eq!(refused(|m| m.backend = Some(ProtoBackend::VsockCid(cid))), Why::BadCid);
     }
@@ -99,7 +98,6 @@ fn a_second_address_is_one_and_of_the_other_family() {
 
 #[test]
 fn what_this_version_does_not_serve_is_refused_instead_of_served_otherwise() {
-    // covers: A2
     use proto::port::Proto;
     assert_eq!(refused(|m| m.ports[0].mode = 9), Why::UnsupportedMode);
     assert_eq!(refused(|m| m.ports[0].protocol = 9), Why::UnsupportedProtocol);
@@ -115,7 +113,6 @@ fn what_this_version_does_not_serve_is_refused_instead_of_served_otherwise() {
     assert_eq!(refused(|m| m.state = 77), Why::BadState);
 }
 
-// covers: UDS-U3
 #[test]
 fn an_app_on_the_node_has_one_socket_for_all_ports_and_no_boot_token() {
     let uds = |file: &str| Some(ProtoBackend::Uds(proto::UdsCarrier { file: file.into() }));
@@ -138,7 +135,6 @@ fn an_app_on_the_node_has_one_socket_for_all_ports_and_no_boot_token() {
     }
 }
 
-// covers: E7a
 #[test]
 fn a_dedicated_instance_takes_the_dedicated_endpoints_of_its_workload_alone() {
     let only = WorkloadId::new("service-a").expect("an id");
@@ -158,7 +154,6 @@ fn a_dedicated_instance_takes_the_dedicated_endpoints_of_its_workload_alone() {
     assert_eq!(super::endpoint(unknown, Some(&only)).expect_err("unknown").why, Why::UnknownIsolation);
 }
 
-// covers: C1a
 #[test]
 fn what_a_port_says_of_a_kind_of_tls_that_it_does_not_speak_is_refused() {
     use proto::port::{Mode, Proto};
@@ -203,7 +198,6 @@ fn ports_that_lead_nowhere_or_exist_twice_are_refused() {
     assert_eq!(refused(|m| m.ports.push(port("https", 444, 1))), Why::DuplicatePort);
 }
 
-// covers: C3e
 #[test]
 fn grpc_ports_are_served_and_asked_for_health_by_a_connect_alone() {
     let mut grpc = message();
@@ -261,7 +255,6 @@ fn tokens_sockets_and_dependencies_are_checked() {
 
 #[test]
 fn all_mistakes_are_told_at_once_and_a_missing_guest_hides_none() {
-    // covers: A2
     assert_eq!(refused(|m| m.backend = None), Why::WaitingForBackend);
     let mut bad = message();
     bad.backend = None;
@@ -283,7 +276,6 @@ fn an_update_without_operation_ends_the_stream() {
 
 #[test]
 fn defaults_are_those_of_the_design() {
-    // covers: A2
     let order = endpoint(message()).expect("valid");
     assert_eq!(order.drain_timeout, Duration::from_secs(10));
     assert_eq!(order.limits, Limits::default());
@@ -294,7 +286,6 @@ fn defaults_are_those_of_the_design() {
     assert_eq!(order.workload.ports[0].protocol, Protocol::Tcp, "an absent protocol is opaque");
 }
 
-// covers: L16a
 #[test]
 fn a_drain_time_of_zero_is_zero_and_an_absent_one_the_default() {
     let drain =
@@ -342,7 +333,6 @@ fn everything_that_is_asked_for_arrives() {
 
 #[test]
 fn limits_out_of_their_range_are_refused_and_zero_is_the_default() {
-    // covers: C9c
     let with = |change: fn(&mut proto::Limits)| {
         let mut limits = proto::Limits::default();
         change(&mut limits);

@@ -96,7 +96,6 @@ fn happen(world: &mut World, act: Act, is_hybrid: bool) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: F1a, F1b, F3i
     #[test]
     fn whatever_happens_a_life_ends_when_it_shall_and_holds_nothing_then(
         acts in prop::collection::vec(act(), 0..60), is_hybrid in any::<bool>(), drains in any::<bool>(),
@@ -113,7 +112,6 @@ proptest! {
         prop_assert!(world.life.is_over(), "{:?}", world.life);
     }
 
-    // covers: F1a
     #[test]
     fn whatever_happened_before_an_endpoint_serves_once_everything_is_well(
         acts in prop::collection::vec(act().prop_filter("it lives", |act| !matches!(act, Act::End(_))), 0..40),
@@ -149,7 +147,6 @@ fn serving_as(order: Arc<EndpointSpec>) -> World {
     world
 }
 
-// covers: F1a
 #[test]
 fn an_endpoint_goes_from_phase_to_phase_in_the_order_that_is_drawn() {
     let world = serving(false);
@@ -157,7 +154,6 @@ fn an_endpoint_goes_from_phase_to_phase_in_the_order_that_is_drawn() {
     assert_eq!(phases, [Phase::Waiting, Phase::SvidReady, Phase::Healthy, Phase::Listening, Phase::Serving]);
 }
 
-// covers: F1a
 #[test]
 fn whoever_adds_the_route_hears_of_the_svid_before_and_nobody_calls_out_until_it_is_there() {
     let mut world = World::new(order(&[1], false, true));
@@ -174,7 +170,6 @@ fn whoever_adds_the_route_hears_of_the_svid_before_and_nobody_calls_out_until_it
     assert_eq!(world.stage, Stage::EgressOnly);
 }
 
-// covers: F1a
 #[test]
 fn an_order_that_comes_while_the_app_is_asked_is_looked_at_as_soon_as_it_has_answered() {
     let mut world = World::new(order(&[1], false, false));
@@ -188,7 +183,6 @@ fn an_order_that_comes_while_the_app_is_asked_is_looked_at_as_soon_as_it_has_ans
     assert!(world.has_come_to(Phase::Serving), "no time has passed");
 }
 
-// covers: F1b
 #[test]
 fn a_drain_that_lasts_is_looked_at_a_few_times_a_second_and_ends_on_time() {
     let mut world = serving(false);
@@ -201,7 +195,6 @@ fn a_drain_that_lasts_is_looked_at_a_few_times_a_second_and_ends_on_time() {
     assert_eq!(world.stage, Stage::Closed);
 }
 
-// covers: F3l
 #[test]
 fn an_app_on_the_node_is_left_to_the_next_process_before_a_stop_would_cut_its_calls() {
     let mut order = EndpointSpec::clone(&order(&[1], false, true));
@@ -218,7 +211,6 @@ fn an_app_on_the_node_is_left_to_the_next_process_before_a_stop_would_cut_its_ca
     }
 }
 
-// covers: F1b
 #[test]
 fn a_guest_that_may_not_call_out_yet_gets_no_way_out_by_a_drain() {
     let mut world = World::new(order(&[1], false, true));
@@ -227,7 +219,6 @@ fn a_guest_that_may_not_call_out_yet_gets_no_way_out_by_a_drain() {
     assert_eq!(world.stage, Stage::Closed);
 }
 
-// covers: F1b
 #[test]
 fn a_route_that_is_there_only_after_the_end_is_given_back() {
     let mut world = World::new(order(&[1], false, true));
@@ -241,7 +232,6 @@ fn a_route_that_is_there_only_after_the_end_is_given_back() {
     assert_eq!(world.drained, [(Why::Ordered, 0)]);
 }
 
-// covers: F1a
 #[test]
 fn a_lost_guest_with_a_cid_never_comes_back_and_one_with_a_socket_does_after_a_moment() {
     for is_hybrid in [false, true] {

@@ -101,7 +101,6 @@ mod tests {
     use super::*;
     use crate::identity::SvidState;
 
-    // covers: E4a
     #[test]
     fn a_source_that_has_said_its_last_word_has_no_news() {
         let source = watch::Sender::new(SvidState::Asked);

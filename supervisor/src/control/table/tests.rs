@@ -62,7 +62,6 @@ fn is_drained(action: &Action, pod: &str, generation: u64) -> bool {
 
 #[test]
 fn an_older_generation_is_refused_with_both_numbers() {
-    // covers: A2
     let mut table = table(vec![a(7)]);
     let actions = table.apply(upsert(a(6)));
     let (why, message) = refusal(&actions);
@@ -83,7 +82,6 @@ fn an_older_generation_is_refused_also_after_the_pod_is_gone() {
 
 #[test]
 fn a_newer_generation_closes_the_old_one_and_starts_when_that_has_ended() {
-    // covers: A2
     let mut table = table(vec![a(7)]);
     assert_eq!(table.apply(upsert(a(8))), [Action::Close(Key::of(&a(7)), Why::Superseded)]);
     assert_eq!(table.apply(upsert(a(9))), [], "the newest wins while the old one ends");
@@ -103,14 +101,12 @@ fn a_newer_generation_may_change_everything() {
 
 #[test]
 fn a_second_owner_of_an_address_or_cid_is_refused_and_the_first_left_alone() {
-    // covers: A2
     let mut table = table(vec![a(1)]);
     assert_eq!(refusal(&table.apply(upsert(order("b", 1, "10.0.0.1", 4, proto::State::Ready)))).0, Why::IpInUse);
     assert_eq!(refusal(&table.apply(upsert(order("c", 1, "10.0.0.3", 3, proto::State::Ready)))).0, Why::CidInUse);
     assert_eq!(table.apply(upsert(a(1))), []);
 }
 
-// covers: E7a
 #[test]
 fn a_workload_of_another_tenant_with_the_same_id_waits_until_the_first_is_gone() {
     let mut table = table(vec![a(1)]);
@@ -126,7 +122,6 @@ fn a_workload_of_another_tenant_with_the_same_id_waits_until_the_first_is_gone()
 
 #[test]
 fn the_second_owner_starts_when_the_first_is_removed_and_drained() {
-    // covers: A2
     let mut table = table(vec![a(5)]);
     let draining = order("a", 5, "10.0.0.1", 3, proto::State::Draining);
     let actions = table.apply(upsert(draining.clone()));
@@ -142,7 +137,6 @@ fn the_second_owner_starts_when_the_first_is_removed_and_drained() {
     assert_eq!(table.apply(upsert(second)), []);
 }
 
-// covers: E7a
 #[test]
 fn an_endpoint_that_is_another_instances_now_ends_and_its_address_is_free() {
     let elsewhere = || {
@@ -226,7 +220,6 @@ fn a_draining_generation_does_not_come_back() {
 
 #[test]
 fn a_snapshot_that_lacks_an_endpoint_closes_it_and_leaves_the_others() {
-    // covers: A2
     let mut table = table(vec![a(1), b(1)]);
     assert_eq!(table.apply(snapshot(1, vec![a(1)])), [Action::Close(Key::of(&b(1)), Why::Ordered)]);
     assert_eq!(table.ended(&Key::of(&b(1))), [Action::Forget(Key::of(&b(1)).pod)]);
@@ -242,7 +235,6 @@ fn a_row_that_is_refused_does_not_drain_the_endpoint_it_means() {
 
 #[test]
 fn a_snapshot_of_an_older_state_is_refused_one_by_one_unless_its_epoch_is_newer() {
-    // covers: A2
     let mut table = table(vec![a(7)]);
     assert_eq!(refusal(&table.apply(snapshot(1, vec![a(3)]))).0, Why::OlderGeneration);
     assert_eq!(table.apply(snapshot(2, vec![a(3)])), [Action::Close(Key::of(&a(7)), Why::Superseded)]);
@@ -259,7 +251,6 @@ fn a_remove_is_answered_with_drained_however_often_it_comes() {
     assert!(is_drained(&table.apply(Update::Remove(Key::of(&a(1))))[0], "a", 1));
 }
 
-// covers: L16a
 #[test]
 fn only_draining_waits_and_a_remove_ends_that_as_well() {
     let mut table = table(vec![a(1)]);
@@ -289,7 +280,6 @@ fn an_endpoint_that_was_never_served_here_has_nothing_to_drain() {
 
 #[test]
 fn a_lost_guest_serves_again_only_in_a_newer_generation() {
-    // covers: A2
     let mut table = table(vec![a(1)]);
     assert_eq!(table.presence_lost(&Key::of(&a(0))), [], "an older guest's end means nothing");
     assert_eq!(table.presence_lost(&Key::of(&a(1))), [Action::Suspend(Key::of(&a(1)))]);
@@ -307,7 +297,6 @@ fn shutting_down_drains_everything() {
     assert_eq!(table.drain_all().len(), 0);
 }
 
-// covers: F1c
 #[test]
 fn a_generation_that_was_removed_before_it_began_keeps_older_ones_away_too() {
     let mut table = table(vec![a(1)]);
@@ -319,7 +308,6 @@ fn a_generation_that_was_removed_before_it_began_keeps_older_ones_away_too() {
     assert_eq!(table.apply(upsert(a(3))), [Action::Start(a(3))]);
 }
 
-// covers: F1c
 #[test]
 fn a_generation_that_drains_before_it_was_seen_keeps_older_ones_away_too() {
     let mut table = Table::default();
@@ -327,7 +315,6 @@ fn a_generation_that_drains_before_it_was_seen_keeps_older_ones_away_too() {
     assert_eq!(refusal(&table.apply(upsert(a(2)))).0, Why::OlderGeneration);
 }
 
-// covers: F2b
 #[test]
 fn who_waits_for_an_address_starts_as_soon_as_its_owner_has_another() {
     let pending = |cid| order("a", 1, "10.0.0.1", cid, proto::State::Pending);

@@ -44,7 +44,6 @@ pub(crate) fn bounds() -> Bounds {
     Bounds { up, down, idle: Duration::from_secs(3600) }
 }
 
-// covers: C11k
 #[tokio::test]
 async fn what_a_side_says_before_it_closes_arrives_with_its_end_or_its_reset() {
     for is_reset in [true, false] {
@@ -61,7 +60,6 @@ async fn what_a_side_says_before_it_closes_arrives_with_its_end_or_its_reset() {
     }
 }
 
-// covers: C11k
 #[tokio::test]
 async fn a_long_answer_before_a_reset_reaches_a_slow_reader_whole() {
     /// Less than the kernel keeps for a connection.

@@ -43,7 +43,6 @@ fn in_pieces(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> R
     Ok(passed)
 }
 
-// covers: D9o, L12a
 #[test]
 fn a_value_is_found_in_every_spelling_in_which_an_answer_may_say_it() {
     let value = "s3cr3t & \"m/re\"";
@@ -76,7 +75,6 @@ fn a_value_is_found_in_every_spelling_in_which_an_answer_may_say_it() {
     }
 }
 
-// covers: L12a
 #[test]
 fn a_password_is_found_alone_and_in_whatever_basic_credentials_it_stands() {
     for text in [
@@ -94,7 +92,6 @@ fn a_password_is_found_alone_and_in_whatever_basic_credentials_it_stands() {
     assert!(says("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
 }
 
-// covers: L12a
 #[test]
 fn a_key_that_is_a_user_name_or_has_a_name_itself_is_found_alone() {
     for (value, form) in [
@@ -111,7 +108,6 @@ fn a_key_that_is_a_user_name_or_has_a_name_itself_is_found_alone() {
     }
 }
 
-// covers: D9o
 #[test]
 fn what_was_not_sent_or_is_too_short_to_be_told_from_chance_passes() {
     for field in ["s3cr3t", "another value", "", "%", "100%", "a\\", "&amp", "%zz\\u12&#;"] {
@@ -127,7 +123,6 @@ fn what_was_not_sent_or_is_too_short_to_be_told_from_chance_passes() {
     assert!(sent(lasting, &signed).is_none(), "a signature says nothing of its key");
 }
 
-// covers: L12a
 #[test]
 fn of_a_body_that_says_it_at_most_the_first_letters_pass_and_nothing_waits_for_long() {
     let body = br#"{"headers": {"Authorization": "Bearer sk_live_0123456789"}}"#;
@@ -163,7 +158,6 @@ fn escaped(value: &str, ways: &[u8]) -> String {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: L12a
     #[test]
     fn fuzz_smoke_however_it_is_escaped_and_cut_it_does_not_pass(
         value in "[a-zA-Z0-9/+=_.:-]{8,40}", ways in prop::collection::vec(0..9u8, 1..40), length in 1..50usize,
@@ -174,7 +168,6 @@ proptest! {
         prop_assert!(passed.is_err(), "{body}");
     }
 
-    // covers: L12a
     #[test]
     fn fuzz_smoke_what_does_not_say_it_passes_as_it_is(
         body in prop::collection::vec(prop::sample::select(b"abc%2\\u0061&#;+/=".to_vec()), 0..300), length in 1..50usize,

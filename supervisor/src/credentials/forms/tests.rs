@@ -42,7 +42,6 @@ fn query_form() -> CredentialForm {
     CredentialForm::Query { parameter: "key".to_owned() }
 }
 
-// covers: D9b
 #[test]
 fn what_the_app_wrote_in_the_credentials_place_is_replaced() {
     let own = [
@@ -82,7 +81,6 @@ fn what_the_app_wrote_in_the_credentials_place_is_replaced() {
     }
 }
 
-// covers: D9c
 #[test]
 fn a_placeholder_is_filled_in_the_place_that_its_credential_names() {
     let mut one = head("/a", &[("x-api-key", "v=nova_credential_key;"), ("x-api-key", "plain")]);
@@ -105,7 +103,6 @@ fn a_placeholder_is_filled_in_the_place_that_its_credential_names() {
     assert_eq!((field(&none, "x-api-key"), none.uri.to_string()), (vec!["own".to_owned()], "/a?key=own".to_owned()));
 }
 
-// covers: D9c
 #[test]
 fn a_placeholder_anywhere_else_is_refused_whatever_the_form() {
     let basic = format!("Basic {}", STANDARD.encode("u:nova_credential_key"));
@@ -147,7 +144,6 @@ fn a_placeholder_anywhere_else_is_refused_whatever_the_form() {
     assert_eq!(inject(&header_form(), &mut own), Ok(Body::Pass));
 }
 
-// covers: D9c, D9e, A12b
 #[test]
 fn what_would_grow_beyond_its_limit_with_its_placeholders_replaced_is_refused() {
     let held = Credential::parse("key", "s".repeat(4096).as_bytes()).expect("a value");
@@ -184,7 +180,6 @@ fn what_would_grow_beyond_its_limit_with_its_placeholders_replaced_is_refused() 
     }
 }
 
-// covers: D9e
 #[test]
 fn a_declared_body_is_filled_in_the_manner_of_its_kind_and_has_a_new_length() {
     let json = "application/json; charset=utf-8";
@@ -219,7 +214,6 @@ fn a_declared_body_is_filled_in_the_manner_of_its_kind_and_has_a_new_length() {
     assert_eq!(inject(&form, &mut head("/", packed)), Err(Fault::BodyEncoding));
 }
 
-// covers: D9b
 #[test]
 fn a_value_that_does_not_suit_its_form_is_not_used() {
     let keys = Credential::parse("k", b"{\n\"access_key_id\": \"a\", \"secret_access_key\": \"b\"}").expect("keys");
@@ -245,7 +239,6 @@ fn a_value_that_does_not_suit_its_form_is_not_used() {
     }
 }
 
-// covers: D9b
 #[test]
 fn a_value_that_no_header_can_hold_fits_no_form_that_is_one() {
     let held = Credential::parse("key", "caf\u{e9}".as_bytes()).expect("a value");

@@ -39,7 +39,6 @@ fn signed(mut head: Parts, session: &str, body: &[u8]) -> String {
     signature(&request, "20150830T123600Z", scope, keys, "us-east-1", "service").expect("a signature")
 }
 
-// covers: D9d
 #[test]
 fn the_requests_of_awss_test_suite_get_their_signatures() {
     let session = "6e86291e8372ff2a2260956d9b8aae1d763fbf315fa00fa31553b73ebf194267";
@@ -98,7 +97,6 @@ fn the_requests_of_awss_test_suite_get_their_signatures() {
     }
 }
 
-// covers: D9d
 #[test]
 fn a_signed_head_has_our_signature_in_place_of_the_apps_and_shows_no_secret() {
     let held = held("SESSION-TOKEN");
@@ -121,14 +119,12 @@ fn a_signed_head_has_our_signature_in_place_of_the_apps_and_shows_no_secret() {
     assert!(!shown.contains("wJalr") && !shown.contains("SESSION") && !shown.contains("Signature"), "{shown}");
 }
 
-// covers: D9d
 #[test]
 fn the_path_of_s3_is_escaped_once_and_that_of_others_twice() {
     assert_eq!(canonical_path("/a%20b/c!d", true), "/a%20b/c%21d");
     assert_eq!(canonical_path("/a%20b/c", false), "/a%2520b/c");
 }
 
-// covers: D9d
 #[test]
 fn characters_that_a_uri_spells_otherwise_are_signed_as_they_are_sent() {
     let raw = in_a_uri("/a\"b`?q=\"<x>`");
@@ -136,7 +132,6 @@ fn characters_that_a_uri_spells_otherwise_are_signed_as_they_are_sent() {
     assert_eq!(signed(head("GET", &raw, &[]), "", b""), signed(head("GET", escaped, &[]), "", b""));
 }
 
-// covers: D9d
 #[test]
 fn a_body_is_hashed_unless_the_service_or_the_app_says_otherwise() {
     let with = |value: &str| head("PUT", "/", &[("x-amz-content-sha256", value)]).headers;
@@ -156,7 +151,6 @@ fn a_body_is_hashed_unless_the_service_or_the_app_says_otherwise() {
 }
 
 proptest! {
-    // covers: D15c
     #[test]
     fn fuzz_smoke_equal_queries_are_written_alike(pairs in prop::collection::vec(("[a-c %&=]{0,4}", "[a-c /+=&]{0,4}"), 0..5), turn in 0..5usize) {
         let write = |pairs: &[(String, String)]| {

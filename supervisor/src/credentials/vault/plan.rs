@@ -86,7 +86,6 @@ mod tests {
         }
     }
 
-    // covers: E8e
     #[test]
     fn who_gets_no_answer_is_asked_for_last_and_less_and_less_often() {
         let (now, all) = (Instant::now(), BTreeSet::from([key("a"), key("b")]));

@@ -194,7 +194,6 @@ mod tests {
         })
     }
 
-    // covers: E8a
     #[test]
     fn a_secret_is_the_field_value_or_keys_of_aws_and_no_error_quotes_it() {
         let text = read(r#"{"value": "s3\"cr3t", "owner": "team"}"#).expect("a text");
@@ -217,7 +216,6 @@ mod tests {
         }
     }
 
-    // covers: E8b
     #[tokio::test]
     async fn only_the_store_itself_can_say_that_there_is_no_such_secret() {
         let (_dir, config) = fake::serve(|path| {
@@ -245,7 +243,6 @@ mod tests {
         }
     }
 
-    // covers: E8c
     #[test]
     fn what_a_store_says_of_a_refusal_is_one_short_line_without_the_token() {
         let said = |errors: &[&str]| {
@@ -263,7 +260,6 @@ mod tests {
         assert_eq!(said(&["x".repeat(5000).as_str()]).map(|line| line.len()), Some(MAX_SAID));
     }
 
-    // covers: E8b
     #[test]
     fn an_answer_of_a_store_in_trouble_takes_no_value_away() {
         for (status, is_of_it) in

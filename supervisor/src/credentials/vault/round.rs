@@ -170,7 +170,6 @@ mod tests {
         }
     }
 
-    // covers: E8a
     #[tokio::test]
     async fn a_value_is_in_force_while_the_store_still_thinks_about_others() {
         let (_dir, config) = fake::serve(|path| {
@@ -196,7 +195,6 @@ mod tests {
         }
     }
 
-    // covers: E8e
     #[tokio::test]
     async fn paths_in_trouble_keep_no_other_workload_from_its_values() {
         let (_dir, config) = fake::serve(|path| {
@@ -216,7 +214,6 @@ mod tests {
         assert!(state.known[&key("bad-00")].problem.is_some() && !state.known[&key("bad-00")].is_missing);
     }
 
-    // covers: E8e
     #[tokio::test(start_paused = true)]
     async fn a_store_that_hangs_is_told_before_it_was_asked_for_everything() {
         let (_dir, config) = fake::serve(|_| None);
@@ -237,7 +234,6 @@ mod tests {
         }
     }
 
-    // covers: E8b
     #[test]
     fn an_answer_that_cannot_be_used_does_not_keep_the_old_value_young() {
         let key = key("db");

@@ -27,7 +27,6 @@ fn denied() -> Decision {
 }
 
 /// A caller that asks for a new path every time forgets its own denials at most.
-// covers: B6a
 #[test]
 fn hostile_paths_of_one_endpoint_push_out_no_answer_of_another_and_no_grant_of_its_own() {
     let mut memory = Memory::default();
@@ -45,7 +44,6 @@ fn hostile_paths_of_one_endpoint_push_out_no_answer_of_another_and_no_grant_of_i
     assert!(memory.recall("pod-x", &own).is_none(), "its own end is reached");
 }
 
-// covers: B6b
 #[test]
 fn what_is_kept_has_an_end_per_endpoint_in_length_and_in_endpoints() {
     let mut memory = Memory::default();
@@ -67,7 +65,6 @@ fn what_is_kept_has_an_end_per_endpoint_in_length_and_in_endpoints() {
     }
 }
 
-// covers: B6c
 #[test]
 fn an_answer_is_for_the_whole_input_of_its_own_endpoint_and_for_one_bundle() {
     let mut memory = Memory::default();
@@ -98,7 +95,6 @@ fn an_answer_is_for_the_whole_input_of_its_own_endpoint_and_for_one_bundle() {
     assert!(memory.recall("pod-x", &input).is_none(), "and none is left without a bundle");
 }
 
-// covers: B6d
 #[test]
 fn answers_to_tokens_and_failures_of_the_engine_are_not_kept() {
     let mut memory = Memory::default();

@@ -74,7 +74,6 @@ fn behind_head(bytes: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    // covers: L17a
     #[test]
     fn the_status_is_known_as_soon_as_it_is_there_and_however_it_comes() {
         let early = "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n";

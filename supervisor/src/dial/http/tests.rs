@@ -37,7 +37,6 @@ async fn until_head(app: &mut TcpStream) {
     }
 }
 
-// covers: C8b
 #[tokio::test]
 async fn a_call_that_got_its_place_when_the_app_allowed_no_more_ends_long_before_its_own_deadline() {
     let local = tokio::task::LocalSet::new();

@@ -164,7 +164,6 @@ fn status(head: &[u8]) -> Option<u16> {
 mod tests {
     use super::*;
 
-    // covers: D11c
     #[test]
     fn a_head_is_whole_or_says_nothing() {
         assert_eq!(status(b"HTTP/1.1 200 OK\r\n\r\n"), Some(200));

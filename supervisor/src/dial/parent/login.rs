@@ -36,7 +36,6 @@ impl Login {
 mod tests {
     use super::*;
 
-    // covers: D11e
     #[test]
     fn a_login_is_one_line_with_a_user() {
         let encoded = |text: &[u8]| Login::parse(text).map(|login| login.encoded().to_vec());

@@ -87,7 +87,6 @@ mod tests {
         }
     }
 
-    // covers: D15b
     #[test]
     fn each_kind_of_address_is_read_to_its_end_and_no_further() {
         let v4 = [5, 1, 0, 1, 203, 0, 113, 9, 1, 187, 9, 9];
@@ -101,7 +100,6 @@ mod tests {
         assert_eq!(read(greeting, &[5, 0, 5]), Some((2, Parsed::Whole(false))));
     }
 
-    // covers: D15b
     #[test]
     fn what_is_not_served_is_refused_by_its_code() {
         for (bytes, code) in [
@@ -117,7 +115,6 @@ mod tests {
     }
 
     proptest! {
-        // covers: D15b
         #[test]
         fn fuzz_smoke_more_bytes_never_change_what_a_request_is(mut bytes in prop::collection::vec(any::<u8>(), 0..300), starts in any::<bool>()) {
             if starts && bytes.len() > 4 {

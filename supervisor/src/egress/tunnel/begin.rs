@@ -180,7 +180,6 @@ mod tests {
     use crate::copy::tests::{bounds, pair, to_nobody};
     use crate::egress::client_hello::tests::client_hello;
 
-    // covers: C11e
     #[tokio::test]
     async fn an_app_whose_hello_is_answered_with_a_reset_is_reset_after_the_last_words() {
         let ((mut app, caller), callee) = (pair().await, to_nobody(true).await);

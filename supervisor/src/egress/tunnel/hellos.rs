@@ -251,7 +251,6 @@ mod tests {
         Ok(all)
     }
 
-    // covers: D17h
     #[test]
     fn a_second_hello_with_another_name_does_not_pass_however_it_comes() {
         let (good, evil) = (client_hello(HOST), client_hello("evil.test"));
@@ -271,7 +270,6 @@ mod tests {
         }
     }
 
-    // covers: D17h
     #[test]
     fn what_is_no_hello_in_the_place_of_one_does_not_pass() {
         let good = client_hello(HOST);
@@ -313,7 +311,6 @@ mod tests {
         assert!(hellos.next(HOST).is_ok() && hellos.are_over(Said::Nothing));
     }
 
-    // covers: D17h
     #[test]
     fn a_retry_request_is_known_however_it_is_cut_and_whatever_stands_before_it() {
         let warning = record(ALERT, &[1, 112]);

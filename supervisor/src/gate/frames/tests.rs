@@ -26,7 +26,6 @@ fn passed(frames: &mut Frames, frame: &[u8], now: Instant) -> (u32, Flood) {
     unreachable!("no budget ran out")
 }
 
-// covers: C9h
 #[test]
 fn each_budget_lets_as_many_pass_as_it_says_and_not_one_more() {
     let now = Instant::now();
@@ -54,7 +53,6 @@ fn each_budget_lets_as_many_pass_as_it_says_and_not_one_more() {
     }
 }
 
-// covers: C9h
 #[test]
 fn what_carries_something_pays_for_what_keeps_it_going() {
     let now = Instant::now();
@@ -97,7 +95,6 @@ fn streams_that_never_became_requests_are_told_once_with_the_code_of_their_refus
     );
 }
 
-// covers: C11f
 #[test]
 fn heads_that_were_whole_when_the_connection_ended_are_told_unless_they_were_requests_or_refused() {
     let now = Instant::now();
@@ -128,7 +125,6 @@ fn heads_that_were_whole_when_the_connection_ended_are_told_unless_they_were_req
     assert_eq!(frames.dropped(), Some(9));
 }
 
-// covers: C9h
 #[test]
 fn an_app_may_send_as_many_heads_as_its_answers_can_have() {
     let now = Instant::now();
@@ -138,7 +134,6 @@ fn an_app_may_send_as_many_heads_as_its_answers_can_have() {
     assert_eq!(passed(&mut frames, &frame(HEADERS, 4, 3), now), (2 * HEADS_PER_REQUEST, Flood::Heads));
 }
 
-// covers: C9h
 #[test]
 fn the_count_does_not_depend_on_how_the_bytes_are_cut() {
     let now = Instant::now();

@@ -24,7 +24,6 @@ fn verify(ca: &PodCa, leaf: &PodLeaf) -> Result<(), webpki::Error> {
     leaf.verify_for_usage(algorithms, &[anchor], between, UnixTime::now(), usage, None, None).map(|_| ())
 }
 
-// covers: D6a
 #[test]
 fn a_pod_ca_signs_for_no_other_name_and_nobody_believes_it_for_one() {
     let made = ca(&["api.test", "*.files.test"]);
@@ -47,14 +46,12 @@ fn a_pod_ca_signs_for_no_other_name_and_nobody_believes_it_for_one() {
     assert!(matches!(verify(&wider, &stray), Err(webpki::Error::NameConstraintViolation)));
 }
 
-// covers: D6a
 #[test]
 fn no_more_names_than_needed_stand_in_the_certificate() {
     let made = ca(&["api.test", "v1.api.test", "*.api.test", "*.a.api.test", "other.test"]);
     assert_eq!(made.names, names(&["api.test", "other.test"]));
 }
 
-// covers: D6a
 #[test]
 fn a_pod_ca_that_is_over_signs_nothing() {
     let over = PodCas::self_signed(Duration::ZERO).make("x", &names(&["api.test"]), SystemTime::now()).expect("made");
@@ -68,7 +65,6 @@ fn a_long_name_of_a_workload_fits() {
     assert!(made.expect("made").issue("api.test").is_ok());
 }
 
-// covers: D6a
 #[test]
 fn the_end_of_a_ca_is_spoken_of_before_it_comes() {
     const HOUR: Duration = Duration::from_secs(3600);
@@ -147,7 +143,6 @@ fn open(chain: &[&Made], key: &str, mode: u32) -> Result<PodCas, String> {
     Pair::new(chain, key, mode).open()
 }
 
-// covers: D6h
 #[test]
 fn an_intermediate_that_cannot_sign_is_refused_with_what_is_wrong() {
     let root = above("root", None, BasicConstraints::Unconstrained);
@@ -170,7 +165,6 @@ fn an_intermediate_that_cannot_sign_is_refused_with_what_is_wrong() {
     assert!(open(&[&good, &root], &good.key, 0o400).is_ok_and(|cas| cas.has_operator_root()));
 }
 
-// covers: D6h
 #[test]
 fn an_intermediate_that_may_vouch_for_some_names_only_signs_for_those() {
     let root = above("root", None, BasicConstraints::Unconstrained);
@@ -185,7 +179,6 @@ fn an_intermediate_that_may_vouch_for_some_names_only_signs_for_those() {
     }
 }
 
-// covers: D6l
 #[test]
 fn a_pair_that_cannot_sign_leaves_the_old_one_in_force_and_is_reported() {
     let root = above("root", None, BasicConstraints::Unconstrained);
@@ -209,7 +202,6 @@ fn a_pair_that_cannot_sign_leaves_the_old_one_in_force_and_is_reported() {
     assert!(cas.reload().is_ok() && cas.warnings(now).is_empty());
 }
 
-// covers: D6l
 #[test]
 fn the_next_intermediate_of_a_root_signs_at_once_and_one_of_another_root_when_the_guest_has_that() {
     let root = above("root", None, BasicConstraints::Unconstrained);
@@ -248,7 +240,6 @@ fn two_roots() -> [[Made; 2]; 2] {
     })
 }
 
-// covers: D6l
 #[test]
 fn programs_that_know_no_root_but_the_first_are_served_when_that_comes_back() {
     let [[one, root], [two, other]] = two_roots();
@@ -265,7 +256,6 @@ fn programs_that_know_no_root_but_the_first_are_served_when_that_comes_back() {
     assert!(signers.iter().all(|signer| signer.trust == signers[0].trust));
 }
 
-// covers: D6k
 #[test]
 fn names_that_come_while_the_guest_installs_a_root_are_covered_once_it_has_that() {
     let [[one, root], [two, other]] = two_roots();
@@ -283,7 +273,6 @@ fn names_that_come_while_the_guest_installs_a_root_are_covered_once_it_has_that(
     assert!(cell.signer("later.test", now).is_some());
 }
 
-// covers: D6l
 #[test]
 fn a_root_that_was_issued_again_is_told_to_guests_and_those_that_have_the_old_one_are_served() {
     let root = above("root", None, BasicConstraints::Unconstrained);

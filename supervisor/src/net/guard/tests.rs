@@ -32,16 +32,12 @@ fn public(addresses: &[&str]) {
     }
 }
 
-// covers: A7c
-// covers: D7.1
 #[test]
 fn loopback_and_the_unspecified_addresses_are_never_dialled() {
     refused(Forbidden::Unspecified, &["0.0.0.0", "0.1.2.3", "0.255.255.255", "::"]);
     refused(Forbidden::Loopback, &["127.0.0.1", "127.1.2.3", "127.255.255.254", "::1"]);
 }
 
-// covers: A7c
-// covers: D7.2
 #[test]
 fn private_ranges_are_for_workloads_and_for_rules_that_name_them() {
     private(&["10.0.0.1", "172.16.0.1", "172.31.255.255", "192.168.1.1"]);
@@ -49,8 +45,6 @@ fn private_ranges_are_for_workloads_and_for_rules_that_name_them() {
     public(&["9.255.255.255", "11.0.0.0", "172.15.0.1", "172.32.0.1", "192.167.0.1", "100.63.0.1", "100.128.0.1"]);
 }
 
-// covers: A7c
-// covers: D7.3
 #[test]
 fn link_local_addresses_and_metadata_services_are_never_dialled() {
     refused(Forbidden::LinkLocal, &["169.254.0.1", "169.254.169.254", "169.254.170.2", "169.254.255.255"]);
@@ -60,16 +54,12 @@ fn link_local_addresses_and_metadata_services_are_never_dialled() {
     refused(Forbidden::Metadata, &["fd00:ec2::23", "fd00:a9fe:a9fe::1"]);
 }
 
-// covers: A7c
-// covers: D7.4
 #[test]
 fn multicast_broadcast_and_the_range_for_future_use_are_never_dialled() {
     refused(Forbidden::Multicast, &["224.0.0.1", "239.255.255.250", "255.255.255.255", "ff02::1", "ff0e::1"]);
     refused(Forbidden::Reserved, &["240.0.0.1", "250.0.0.1", "255.255.255.254"]);
 }
 
-// covers: A7c
-// covers: D7.5
 #[test]
 fn ranges_of_documents_benchmarks_and_protocols_are_never_dialled() {
     refused(
@@ -81,7 +71,6 @@ fn ranges_of_documents_benchmarks_and_protocols_are_never_dialled() {
     refused(Forbidden::Reserved, &["100::1", "100:0:0:1::1", "5f00::1", "4000::1", "200::1"]);
 }
 
-// covers: D7.6
 #[test]
 fn a_mapped_address_is_judged_by_the_address_in_it_in_either_spelling() {
     refused(Forbidden::Loopback, &["::ffff:127.0.0.1", "::ffff:7f00:1"]);
@@ -90,7 +79,6 @@ fn a_mapped_address_is_judged_by_the_address_in_it_in_either_spelling() {
     public(&["::ffff:1.1.1.1", "::ffff:101:101"]);
 }
 
-// covers: D7.7
 #[test]
 fn a_compatible_address_is_judged_by_the_address_in_it() {
     refused(Forbidden::Loopback, &["::127.0.0.1"]);
@@ -99,7 +87,6 @@ fn a_compatible_address_is_judged_by_the_address_in_it() {
     private(&["::10.0.0.1"]);
 }
 
-// covers: D7.8
 #[test]
 fn nat64_is_judged_by_the_address_in_it_and_a_local_prefix_only_where_it_is_configured() {
     refused(Forbidden::LinkLocal, &["64:ff9b::a9fe:a9fe", "64:ff9b::169.254.169.254"]);
@@ -118,7 +105,6 @@ fn nat64_is_judged_by_the_address_in_it_and_a_local_prefix_only_where_it_is_conf
     assert_eq!(guard.check(ip("64:ff9b:1::808:808"), Purpose::External), Err(Forbidden::Tunnel), "another prefix");
 }
 
-// covers: D7.9
 #[test]
 fn a_6to4_address_is_judged_by_the_address_in_it() {
     refused(Forbidden::Loopback, &["2002:7f00:1::1"]);
@@ -127,13 +113,11 @@ fn a_6to4_address_is_judged_by_the_address_in_it() {
     public(&["2002:808:808::1"]);
 }
 
-// covers: D7.10
 #[test]
 fn a_teredo_address_hides_where_it_leads_and_is_never_dialled() {
     refused(Forbidden::Tunnel, &["2001::1", "2001:0:4136:e378:8000:63bf:3fff:fdd2"]);
 }
 
-// covers: D7.11
 #[test]
 fn an_isatap_address_is_never_dialled() {
     refused(Forbidden::Tunnel, &["2606:4700::5efe:a00:1", "2606:4700::200:5efe:a00:1", "fd00::5efe:7f00:1"]);

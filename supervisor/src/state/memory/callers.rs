@@ -77,7 +77,6 @@ impl Drop for Caller {
 mod tests {
     use super::*;
 
-    // covers: L9b
     #[test]
     fn connections_of_one_source_count_together_and_nobody_is_remembered_who_has_none() {
         let callers = Callers::of_part(&Memory::limited(1 << 30));

@@ -193,7 +193,6 @@ mod tests {
         poll_turn(&Context::from_waker(Waker::noop())).is_ready()
     }
 
-    // covers: L9b
     #[test]
     fn who_holds_most_waits_until_there_is_room_and_others_go_on() {
         let callers = Callers::of_part(&Memory::limited(4 << 20));
@@ -216,7 +215,6 @@ mod tests {
         assert_eq!(callers.held(), 0);
     }
 
-    // covers: L9b
     #[test]
     fn what_goes_on_beside_a_connection_is_counted_with_it_or_apart() {
         let callers = Callers::of_part(&Memory::limited(64 << 20));
@@ -239,7 +237,6 @@ mod tests {
         assert_eq!(callers.held(), PIECE);
     }
 
-    // covers: L9b
     #[test]
     fn a_connection_is_given_up_once_it_was_short_for_too_long() {
         let callers = Callers::of_part(&Memory::limited(1 << 20));

@@ -65,7 +65,6 @@ fn of_cgroups(named: &str, root: &Path) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    // covers: L9b
     #[test]
     fn limits_of_all_cgroups_above_count_in_both_versions() {
         let root = tempfile::tempdir().expect("a folder");

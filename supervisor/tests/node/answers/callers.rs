@@ -33,7 +33,6 @@ fn each_has_its_own<C: Read + Write>(node: &Node, connect: impl Fn() -> C) {
     assert_eq!(distinct.len(), of_each.len(), "{of_each:?}");
 }
 
-// covers: L13a
 #[test]
 fn callers_of_one_address_share_no_connection_to_an_app() {
     let node = start();
@@ -58,7 +57,6 @@ fn stays_with_who_asked<C: Read + Write>(connect: impl Fn() -> C, url: &str) {
     }
 }
 
-// covers: L13b
 #[test]
 fn after_an_answer_without_its_announced_body_a_connection_stays_with_its_caller() {
     let node = start();

@@ -77,7 +77,6 @@ fn asks(connection: &mut (impl Read + Write), target: &str) -> String {
     read_answer_to(&mut whole, false).expect("an answer").text()
 }
 
-// covers: L5b
 #[test]
 fn a_server_that_answers_before_it_reads_is_heard_by_a_caller_of_http1() {
     let node = start();
@@ -93,7 +92,6 @@ fn a_server_that_answers_before_it_reads_is_heard_by_a_caller_of_http1() {
     }
 }
 
-// covers: L5b
 #[test]
 fn a_server_that_answers_before_it_reads_is_heard_by_a_caller_of_http2() {
     for version in ["h2", "http/1.1"] {

@@ -9,7 +9,6 @@ use super::support::{PLAIN, start};
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
-// covers: L5f
 #[test]
 fn a_caller_that_ends_its_side_behind_its_request_gets_the_answer() {
     let node = start();

@@ -24,7 +24,6 @@ fn plan() -> Plan {
     Plan { rules: format!("{RULES}{rule}"), ..plan }
 }
 
-// covers: C9f
 #[test]
 fn the_head_of_an_answer_may_be_as_long_as_its_endpoint_says_and_not_a_byte_longer() {
     let node = Node::with(plan());
@@ -46,7 +45,6 @@ fn the_head_of_an_answer_may_be_as_long_as_its_endpoint_says_and_not_a_byte_long
     assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{line}");
 }
 
-// covers: C9f
 #[test]
 fn the_head_of_an_answer_that_never_ends_is_a_timeout() {
     let node = Node::with(plan());
@@ -61,7 +59,6 @@ fn the_head_of_an_answer_that_never_ends_is_a_timeout() {
     assert!(is(&line, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]), "{line}");
 }
 
-// covers: C9f
 #[test]
 fn so_may_that_of_an_answer_in_http2() {
     let node = Node::with(plan());
@@ -90,7 +87,6 @@ fn so_may_that_of_an_answer_in_http2() {
     assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{line}");
 }
 
-// covers: C9f, L5c
 #[test]
 fn a_head_that_is_too_long_is_no_fault_in_the_http2_of_its_host() {
     let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));

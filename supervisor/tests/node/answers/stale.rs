@@ -50,7 +50,6 @@ fn node() -> Node {
     node
 }
 
-// covers: L5a
 #[test]
 fn no_request_is_lost_to_an_app_that_closes_an_idle_connection() {
     let node = node();
@@ -61,7 +60,6 @@ fn no_request_is_lost_to_an_app_that_closes_an_idle_connection() {
     assert_eq!(seen.load(Ordering::SeqCst), 7, "each was answered once");
 }
 
-// covers: L5a
 #[test]
 fn no_request_is_lost_to_a_host_that_closes_an_idle_connection() {
     let node = node();
@@ -93,7 +91,6 @@ fn host_of_http2(node: &Node, says_goodbye: bool) -> Host {
     })
 }
 
-// covers: L5a
 #[test]
 fn no_request_is_lost_to_a_host_that_closes_an_idle_connection_of_http2() {
     for says_goodbye in [true, false] {
@@ -110,7 +107,6 @@ fn no_request_is_lost_to_a_host_that_closes_an_idle_connection_of_http2() {
     }
 }
 
-// covers: L5a
 #[test]
 fn a_request_that_may_have_been_acted_on_is_not_sent_again() {
     let node = node();

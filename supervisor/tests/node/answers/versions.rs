@@ -45,7 +45,6 @@ fn versions(host: &Host) -> Vec<String> {
     host.log.all().into_iter().map(|seen| seen.alpn).collect()
 }
 
-// covers: L5c
 #[test]
 fn a_host_whose_http2_does_not_work_is_reached_in_http1_and_that_is_remembered() {
     for fault in FAULTS {
@@ -75,7 +74,6 @@ fn a_host_whose_http2_does_not_work_is_reached_in_http1_and_that_is_remembered()
     }
 }
 
-// covers: L5c
 #[test]
 fn what_one_workload_finds_out_about_a_host_changes_no_call_of_another() {
     let node = start();
@@ -90,7 +88,6 @@ fn what_one_workload_finds_out_about_a_host_changes_no_call_of_another() {
     assert_eq!(versions(&host)[before..], ["h2", "http/1.1"], "b finds it out for itself");
 }
 
-// covers: L5c
 #[test]
 fn what_such_a_host_may_have_acted_on_is_not_sent_again() {
     let node = start();

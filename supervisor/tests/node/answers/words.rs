@@ -40,7 +40,6 @@ fn both(node: &Node, number: usize, more: &str) -> [String; 2] {
 
 const CLOSE: &str = "Connection: close\r\n";
 
-// covers: L5e
 #[test]
 fn statuses_and_reason_phrases_pass_as_they_are() {
     const ANSWERS: &[&str] = &[
@@ -67,7 +66,6 @@ fn statuses_and_reason_phrases_pass_as_they_are() {
     }
 }
 
-// covers: L5e
 #[test]
 fn a_status_without_a_phrase_in_http2_gets_no_other_one_in_http1() {
     let node = start();
@@ -93,7 +91,6 @@ fn fields(head: &str) -> Vec<(String, String)> {
     fields
 }
 
-// covers: L5e
 #[test]
 fn the_fields_of_an_answer_pass_as_they_are() {
     const ANSWERS: &[&str] = &["HTTP/1.1 200 OK\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\nServer: One/1.0 (two)\r\n\
@@ -116,7 +113,6 @@ fn the_fields_of_an_answer_pass_as_they_are() {
     assert_eq!(got, fields(ANSWERS[0]));
 }
 
-// covers: L5e
 #[test]
 fn the_length_that_an_answer_without_a_body_announces_passes() {
     const ANSWERS: &[&str] = &[
@@ -164,7 +160,6 @@ fn is_hinted(mut connection: &mut dyn ReadWrite, go: &std::sync::mpsc::Sender<()
     assert_eq!(&body, b"fine");
 }
 
-// covers: L5e
 #[test]
 fn interim_answers_reach_the_caller_before_the_final_one() {
     let node = start();
@@ -204,7 +199,6 @@ fn head_of_get() -> Vec<(&'static str, &'static str)> {
     head("GET", "/v1/orders/1")
 }
 
-// covers: L5e
 #[test]
 fn trailers_that_nobody_announced_reach_callers_that_take_them() {
     const ANSWERS: &[&str] = &[

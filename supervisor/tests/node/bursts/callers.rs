@@ -18,7 +18,6 @@ fn served() -> Answer {
     (200, "/v1/orders/1".to_owned())
 }
 
-// covers: L1a, L1b
 #[test]
 fn a_thousand_new_tls_connections_of_one_caller_are_all_served() {
     let stage = Stage::start();
@@ -38,7 +37,6 @@ fn a_thousand_new_tls_connections_of_one_caller_are_all_served() {
     stage.is_clean();
 }
 
-// covers: L1a, L1b
 #[test]
 fn a_load_balancer_with_one_address_has_a_thousand_calls_served_at_once_on_each_kind_of_port() {
     let stage = Stage::start();
@@ -61,7 +59,6 @@ fn a_load_balancer_with_one_address_has_a_thousand_calls_served_at_once_on_each_
     stage.is_clean();
 }
 
-// covers: L1a
 #[test]
 fn a_thousand_calls_of_http_2_at_once_are_served_on_one_connection_each_and_on_few() {
     let stage = Stage::start();

@@ -17,7 +17,6 @@ fn served() -> Answer {
     (200, "/v1/orders/1".to_owned())
 }
 
-// covers: L1a, L1d
 #[test]
 fn a_thousand_calls_of_one_guest_to_another_workload_are_all_served() {
     let stage = Stage::start();
@@ -65,7 +64,6 @@ async fn socks(proxy: SocketAddr) -> io::Result<TcpStream> {
     if reply[1] == 0 { Ok(tcp) } else { Err(io::Error::other(format!("SOCKS5 says {}", reply[1]))) }
 }
 
-// covers: L1a, L1d
 #[test]
 fn a_thousand_calls_of_one_guest_to_the_outside_are_all_served_in_every_way() {
     let stage = Stage::start();

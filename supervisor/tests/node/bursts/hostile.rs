@@ -40,7 +40,6 @@ fn is_served_within(patience: Duration, node: &Node, from: u8) {
     assert!(began.elapsed() < patience, "{:?}", began.elapsed());
 }
 
-// covers: L1b
 #[test]
 fn ten_thousand_connections_that_say_nothing_keep_nobody_out_not_even_behind_the_same_address() {
     let stage = Stage::start();
@@ -70,7 +69,6 @@ fn ten_thousand_connections_that_say_nothing_keep_nobody_out_not_even_behind_the
     until("descriptors come back", || node.descriptors() <= before + 16);
 }
 
-// covers: L1b
 #[test]
 fn a_source_that_only_connects_and_closes_holds_up_nobody() {
     let node = Node::start();
@@ -88,7 +86,6 @@ fn small() -> Node {
     Node::with(Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})))
 }
 
-// covers: L1b
 #[test]
 fn a_silent_caller_gives_its_place_to_one_who_has_something_to_say() {
     let node = small();
@@ -105,7 +102,6 @@ fn a_silent_caller_gives_its_place_to_one_who_has_something_to_say() {
     assert!(source.starts_with(&node.ip(99)), "of whoever holds most: {source}");
 }
 
-// covers: L1b
 #[test]
 fn a_caller_without_a_request_gives_its_place_to_one_who_has_one() {
     let node = small();
@@ -118,7 +114,6 @@ fn a_caller_without_a_request_gives_its_place_to_one_who_has_one() {
     until("who made room is told", || node.audit().iter().any(made_room));
 }
 
-// covers: L1b
 #[test]
 fn callers_of_http2_who_ask_for_nothing_and_answer_no_ping_give_their_places_to_one_who_asks() {
     let node = small();
@@ -134,7 +129,6 @@ fn callers_of_http2_who_ask_for_nothing_and_answer_no_ping_give_their_places_to_
     assert_eq!(waiting.expect("connected").ask(GET).status, 200);
 }
 
-// covers: L1b
 #[test]
 fn a_caller_whose_answer_is_on_its_way_keeps_its_place_while_others_ask_for_nothing() {
     let node = small();

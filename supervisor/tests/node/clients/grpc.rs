@@ -62,7 +62,6 @@ fn paths(lines: &[Value], field: &str) -> BTreeMap<String, usize> {
     counts
 }
 
-// covers: C12g
 #[test]
 fn grpc_go_passes_the_interoperability_cases_and_reads_denials_as_status_7() {
     let Some(program) = go_clients() else { return };
@@ -117,7 +116,6 @@ fn curl_grpc(program: &Path, way: Way<'_>, what: &[&str]) -> Ended {
     run(way.node.dir.path(), &mut command)
 }
 
-// covers: C12h
 #[test]
 fn grpcurl_lists_services_calls_what_is_allowed_and_is_denied_the_rest() {
     let Some(server) = go_clients() else { return };

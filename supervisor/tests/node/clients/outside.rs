@@ -37,7 +37,6 @@ fn get(link: &mut Link, target: &str) -> Value {
     serde_json::from_slice(&answer.body).expect("JSON")
 }
 
-// covers: D5d
 #[test]
 fn a_server_of_go_is_spoken_to_in_the_version_that_it_picks() {
     let Some(program) = go_clients() else { return };

@@ -32,7 +32,6 @@ fn is_new(ended: &Ended) {
     }
 }
 
-// covers: C12i
 #[test]
 fn openssl_cannot_take_up_a_session_that_it_saved() {
     let Some(openssl) = installed("openssl") else { return };
@@ -49,7 +48,6 @@ fn openssl_cannot_take_up_a_session_that_it_saved() {
     }
 }
 
-// covers: C12i
 #[test]
 fn openssl_cannot_negotiate_a_connection_of_tls_1_2_again() {
     let Some(openssl) = installed("openssl") else { return };
@@ -63,7 +61,6 @@ fn openssl_cannot_negotiate_a_connection_of_tls_1_2_again() {
     assert!(!ended.success && ended.err.contains("no renegotiation"), "{ended:#?}");
 }
 
-// covers: C12i
 #[test]
 fn curl_comes_back_without_a_session_id() {
     let Some(curl) = installed("curl") else { return };

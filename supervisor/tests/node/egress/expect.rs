@@ -24,7 +24,6 @@ fn takes_body(stream: &mut TcpStream) {
     stream.write_all(FINE.as_bytes()).expect("sent");
 }
 
-// covers: D4f
 #[test]
 fn a_destination_that_wants_the_body_is_asked_for_it_and_the_app_is_told() {
     let node = Node::start();
@@ -53,7 +52,6 @@ fn a_destination_that_wants_the_body_is_asked_for_it_and_the_app_is_told() {
     }
 }
 
-// covers: D4f
 #[test]
 fn a_destination_that_refuses_spares_the_body() {
     let node = Node::start();
@@ -87,7 +85,6 @@ fn a_destination_that_refuses_spares_the_body() {
     until("nothing is left open", || node.open("x") == 0);
 }
 
-// covers: D4f
 #[test]
 fn a_destination_that_keeps_silent_gets_the_body_after_a_second() {
     let node = Node::start();
@@ -104,7 +101,6 @@ fn a_destination_that_keeps_silent_gets_the_body_after_a_second() {
     assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
 }
 
-// covers: D4f
 #[test]
 fn a_refused_request_is_never_told_to_go_on() {
     let node = Node::start();

@@ -15,7 +15,6 @@ fn head<'a>(method: &'a str, path: &'a str) -> Vec<(&'a str, &'a str)> {
     vec![(":method", method), (":scheme", "http"), (":authority", "plain.test:8080"), (":path", path)]
 }
 
-// covers: D4b
 #[test]
 fn each_stream_of_a_tunnel_is_decided_on_its_own() {
     let world = World::start();
@@ -45,7 +44,6 @@ fn each_stream_of_a_tunnel_is_decided_on_its_own() {
     assert_eq!(lines.iter().filter(|line| line["verdict"] == "deny").count(), 1, "{lines:#?}");
 }
 
-// covers: D4b
 #[test]
 fn the_next_stream_is_decided_by_the_bundle_of_now() {
     let rule = |path: &str| {
@@ -66,7 +64,6 @@ fn the_next_stream_is_decided_by_the_bundle_of_now() {
     assert_eq!(h2.reply(5).status(), 200);
 }
 
-// covers: D4b
 #[test]
 fn a_stream_on_its_way_is_cut_when_its_grant_ends() {
     let node = Node::start();
@@ -84,7 +81,6 @@ fn a_stream_on_its_way_is_cut_when_its_grant_ends() {
     node.audited_once(|line| is(line, &[("path", "/slow"), ("close", "policy_revoked")]));
 }
 
-// covers: D4b
 #[test]
 fn frames_that_break_the_rules_end_the_connection_and_are_recorded() {
     let world = World::start();
@@ -97,7 +93,6 @@ fn frames_that_break_the_rules_end_the_connection_and_are_recorded() {
     assert!(world.seen().is_empty());
 }
 
-// covers: D4b
 #[test]
 fn the_budgets_of_ingress_hold_for_apps() {
     let world = World::start();

@@ -16,29 +16,21 @@ fn run(target: Target) {
     until("nothing is left open", || world.node.open("x") == 0);
 }
 
-// covers: D4a
-// covers: D13a, D17d
 #[test]
 fn every_case_on_every_way_to_a_host_without_tls() {
     run(Target::Plain);
 }
 
-// covers: D4a
-// covers: D13a, D17d
 #[test]
 fn every_case_on_every_way_to_a_host_with_tls_added() {
     run(Target::Originate);
 }
 
-// covers: D4a
-// covers: D13a
 #[test]
 fn every_case_on_every_way_to_a_host_before_which_tls_is_answered() {
     run(Target::Intercept);
 }
 
-// covers: D4a
-// covers: D13a, D17d
 #[test]
 fn every_case_on_every_way_to_a_workload() {
     run(Target::Workload);

@@ -13,7 +13,6 @@ fn problem(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| panic!("no problem details: {text}"))
 }
 
-// covers: D14a
 #[test]
 fn a_refusal_says_what_was_asked_who_decided_and_what_to_do() {
     let world = World::start();
@@ -47,7 +46,6 @@ fn a_refusal_says_what_was_asked_who_decided_and_what_to_do() {
     }
 }
 
-// covers: D14b
 #[test]
 fn every_refused_tunnel_is_told_and_ends_without_a_dial() {
     let world = World::start();
@@ -69,7 +67,6 @@ fn every_refused_tunnel_is_told_and_ends_without_a_dial() {
     assert_eq!(world.accepted(), 0);
 }
 
-// covers: D14c
 #[test]
 fn a_refused_name_is_not_even_resolved() {
     // Names that nobody has granted go to a resolver that would be seen to be asked: there is none, and asking it fails with
@@ -88,7 +85,6 @@ fn a_refused_name_is_not_even_resolved() {
     assert!(lines.iter().all(|line| line["reason"] == "no_grant" || line["reason"] == "bad_destination"), "{lines:#?}");
 }
 
-// covers: D16a
 #[test]
 fn udp_is_refused_however_it_is_asked_for() {
     let world = World::start();
@@ -127,7 +123,6 @@ fn told(mut link: Link) -> String {
     text
 }
 
-// covers: D16b
 #[test]
 fn tls_to_a_workload_is_answered_with_the_advice_to_use_http() {
     // One rule looks at requests, the other one copies bytes.
@@ -157,7 +152,6 @@ fn tls_to_a_workload_is_answered_with_the_advice_to_use_http() {
     world.node.audited_once(|line| is(line, &[("kind", "request"), ("reason", "needs_opaque_grant")]));
 }
 
-// covers: D2b
 #[test]
 fn a_dependency_that_the_endpoint_does_not_have_is_named_in_the_log() {
     let node = Node::start();

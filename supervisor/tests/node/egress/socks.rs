@@ -23,7 +23,6 @@ fn code(node: &Node, command: u8, kind: u8, address: &[u8], port: u16) -> u8 {
     reply[1]
 }
 
-// covers: D1d
 #[test]
 fn each_kind_of_refusal_has_its_code_and_ten_bytes() {
     let node = Node::start();
@@ -45,7 +44,6 @@ fn each_kind_of_refusal_has_its_code_and_ten_bytes() {
     assert_eq!(code(&node, 1, 3, &named("TCP.test"), 5432), OK);
 }
 
-// covers: D1d
 #[test]
 fn addresses_are_addresses_in_whatever_form_they_come() {
     let node = Node::start();
@@ -65,7 +63,6 @@ fn addresses_are_addresses_in_whatever_form_they_come() {
     assert_eq!(lines.iter().filter(|line| line["dest_host"] == "2a00:1450:4007:816::200e").count(), 2, "{lines:#?}");
 }
 
-// covers: D1d
 #[test]
 fn names_that_are_none_fail_and_stand_escaped_in_the_log() {
     let node = Node::start();
@@ -86,7 +83,6 @@ fn names_that_are_none_fail_and_stand_escaped_in_the_log() {
     node.audited(9, |line| is(line, &[("kind", "request"), ("reason", "bad_destination")]));
 }
 
-// covers: D1d
 #[test]
 fn only_no_authentication_is_spoken_and_what_else_is_offered_is_nobodys_identity() {
     let node = Node::start();
@@ -102,7 +98,6 @@ fn only_no_authentication_is_spoken_and_what_else_is_offered_is_nobodys_identity
     assert_eq!(chosen, [5, 0]);
 }
 
-// covers: D1c
 #[test]
 fn bytes_behind_the_request_and_greetings_in_pieces_are_taken_in_order() {
     let node = Node::start();

@@ -25,7 +25,6 @@ fn ask(node: &Node, target: &str) -> String {
     read_answer(&mut link).expect("an answer").text()
 }
 
-// covers: L3f
 #[test]
 fn a_target_without_a_path_is_its_host_and_a_query() {
     let node = Node::start();
@@ -36,7 +35,6 @@ fn a_target_without_a_path_is_its_host_and_a_query() {
     }
 }
 
-// covers: L3c
 #[test]
 fn a_query_that_http_2_cannot_say_goes_in_http_1_to_a_host_that_speaks_both() {
     let node = Node::start();

@@ -30,8 +30,6 @@ fn talker(node: &Node) -> Upstream {
     })
 }
 
-// covers: D1a
-// covers: D1c
 #[test]
 fn what_clients_send_with_connect_does_not_matter() {
     let node = Node::start();
@@ -57,7 +55,6 @@ fn what_clients_send_with_connect_does_not_matter() {
     assert!(!node.audit().iter().any(|line| line.to_string().contains("dTpw")));
 }
 
-// covers: D1a
 #[test]
 fn a_connect_that_names_no_one_destination_is_refused() {
     let node = Node::start();
@@ -95,7 +92,6 @@ fn a_connect_that_names_no_one_destination_is_refused() {
     assert_eq!(read_answer(&mut link).expect("an answer").status, 400);
 }
 
-// covers: D1b
 #[test]
 fn requests_to_the_proxy_itself_are_refused_with_help_and_the_next_one_is_served() {
     let world = World::start();
@@ -134,7 +130,6 @@ fn client_hello(name: &str) -> Vec<u8> {
     hello
 }
 
-// covers: D4c, D17h
 #[test]
 fn tls_that_names_another_host_or_nobody_is_closed_before_a_byte_of_it_is_sent_on() {
     let node = Node::start();
@@ -170,7 +165,6 @@ fn tls_that_names_another_host_or_nobody_is_closed_before_a_byte_of_it_is_sent_o
     nova_harness::until("the hello arrives again", || *got.lock().expect("no panic") == hello);
 }
 
-// covers: D4d
 #[test]
 fn bytes_of_no_protocol_pass_where_the_connection_is_granted_and_nowhere_else() {
     let world = World::start();

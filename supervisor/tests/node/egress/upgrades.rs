@@ -38,7 +38,6 @@ fn carries(link: &mut Link) {
     assert_eq!(&first, b"firstearly");
 }
 
-// covers: D4e
 #[test]
 fn a_granted_websocket_carries_frames_that_come_with_the_heads() {
     let (world, upstream) = world();
@@ -74,7 +73,6 @@ fn a_granted_websocket_carries_frames_that_come_with_the_heads() {
     until("nothing is left open", || world.node.open("x") == 0);
 }
 
-// covers: D4e
 #[test]
 fn a_client_that_offers_h2c_with_every_request_is_answered_in_http_1_1() {
     let world = World::start();

@@ -26,21 +26,18 @@ fn client(mut command: Command, agent: &str) {
     stage.node.audited(2, |line| is(line, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")]));
 }
 
-// covers: D1f
 #[test]
 fn pythons_urllib_calls_through_the_proxy() {
     let Some(python) = installed("python3") else { return };
     client(script(&python, "python/proxy.py"), "Python-urllib/");
 }
 
-// covers: D1g
 #[test]
 fn nodes_http_calls_through_the_proxy() {
     let Some(node) = installed("node") else { return };
     client(script(&node, "node/proxy.mjs"), "node-test");
 }
 
-// covers: D1h
 #[test]
 fn gos_net_http_calls_through_the_proxy() {
     let Some(program) = go_clients() else { return };
@@ -49,7 +46,6 @@ fn gos_net_http_calls_through_the_proxy() {
     client(command, "Go-http-client/");
 }
 
-// covers: D1h
 #[test]
 fn grpc_go_passes_the_interoperability_cases_through_the_proxy_and_reads_denials_as_status_7() {
     let Some(program) = go_clients() else { return };
@@ -68,7 +64,6 @@ fn grpc_go_passes_the_interoperability_cases_through_the_proxy_and_reads_denials
     assert!(refused.iter().all(|line| line["grpc_status"] == 7 && line["direction"] == "egress"), "{refused:#?}");
 }
 
-// covers: D1i
 #[test]
 fn javas_http_client_calls_through_the_proxy_offering_h2c_each_time() {
     let Some(java) = installed("java") else { return };

@@ -72,7 +72,6 @@ fn judge(library: &str, agent: &str, more: impl Fn(&Stage) -> Vec<Call>) -> Opti
     Some(stage)
 }
 
-// covers: D1k
 #[test]
 fn requests_calls_as_the_environment_says_and_over_socks() {
     let socks = |stage: &Stage| {
@@ -90,13 +89,11 @@ fn requests_calls_as_the_environment_says_and_over_socks() {
     assert!(is(&line, &[("verdict", "deny"), ("reason", "no_grant")]), "{line}");
 }
 
-// covers: D1k
 #[test]
 fn httpx_calls_as_the_environment_says() {
     judge("httpx", "python-httpx/", |_| Vec::new());
 }
 
-// covers: D1k
 #[test]
 fn aiohttp_calls_as_the_environment_says_and_opens_sockets() {
     let chat = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').expect("a scheme").1);

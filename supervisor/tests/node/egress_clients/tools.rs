@@ -16,7 +16,6 @@ fn fetched(stage: &Stage, command: &mut Command, path: &str, agent: &str) -> End
     ended
 }
 
-// covers: D1e
 #[test]
 fn curl_works_in_each_of_its_ways() {
     let Some(curl) = installed("curl") else { return };
@@ -60,7 +59,6 @@ fn curl_works_in_each_of_its_ways() {
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
 }
 
-// covers: D1f
 #[test]
 fn pip_downloads_a_wheel() {
     let Some(python) = installed("python3") else { return };
@@ -85,7 +83,6 @@ fn pip_downloads_a_wheel() {
     assert!(PathBuf::from(stage.file("out")).join("nova_thing-1.0-py3-none-any.whl").is_file());
 }
 
-// covers: D1g
 #[test]
 fn npm_reads_a_package() {
     let Some(npm) = installed("npm") else { return };
@@ -101,7 +98,6 @@ fn npm_reads_a_package() {
     assert_eq!(ended.out.trim(), "1.0.0", "{ended:#?}");
 }
 
-// covers: D1l
 #[test]
 fn npm_installs_a_package_with_a_scope_where_a_rule_accepts_the_slash_in_its_name() {
     let Some(program) = installed("npm") else { return };
@@ -147,7 +143,6 @@ fn npm_installs_a_package_with_a_scope_where_a_rule_accepts_the_slash_in_its_nam
     stage.node.audited_once(line);
 }
 
-// covers: D1j
 #[test]
 fn git_lists_the_branches_of_a_repository() {
     let Some(git) = installed("git") else { return };
@@ -171,7 +166,6 @@ fn git_lists_the_branches_of_a_repository() {
     }
 }
 
-// covers: D1j
 #[test]
 fn cargo_reads_an_index() {
     let cargo = std::env::var_os("CARGO").expect("cargo runs this test");
@@ -193,7 +187,6 @@ fn cargo_reads_an_index() {
     assert!(fs::read_to_string(package.join("Cargo.lock")).expect("written").contains("nova-thing"));
 }
 
-// covers: D1j
 #[test]
 fn apt_updates_its_lists() {
     let Some(apt) = installed("apt-get") else { return };

@@ -11,8 +11,6 @@ use serde_json::json;
 
 use super::support::{GET, RPC, WATCH, as_x, decoded, head, message, plan, polite, serve, unary};
 
-// covers: C3e
-// covers: C7.2
 #[test]
 fn a_call_reaches_the_app_in_http2_with_the_verified_caller() {
     let node = Node::with(plan());
@@ -47,7 +45,6 @@ fn a_call_reaches_the_app_in_http2_with_the_verified_caller() {
     assert_eq!((answer.status, answer.body), (200, message("answer")));
 }
 
-// covers: C3e
 #[test]
 fn the_app_reads_te_trailers_where_its_caller_said_so_and_no_other_coding() {
     let node = Node::with(plan());
@@ -75,8 +72,6 @@ fn the_app_reads_te_trailers_where_its_caller_said_so_and_no_other_coding() {
     assert_eq!(decoded(&node).len(), 4);
 }
 
-// covers: C3c
-// covers: C3e
 #[test]
 fn trailers_pass_unannounced_and_so_do_answers_of_trailers_alone() {
     let node = Node::with(plan());
@@ -114,7 +109,6 @@ fn trailers_pass_unannounced_and_so_do_answers_of_trailers_alone() {
     assert_eq!(node.guest(A).app.connections.load(Ordering::SeqCst), 1, "one connection carried them all");
 }
 
-// covers: C3c
 #[test]
 fn both_sides_of_a_stream_talk_in_turn_before_it_ends() {
     let node = Node::with(plan());
@@ -147,8 +141,6 @@ fn both_sides_of_a_stream_talk_in_turn_before_it_ends() {
     assert!(is(&line, &[("verdict", "allow"), ("close", "done"), ("path", WATCH)]), "{line}");
 }
 
-// covers: C3d
-// covers: C8b
 #[test]
 fn the_end_of_a_call_reaches_the_other_side_as_what_it_is() {
     let node = Node::with(plan());
@@ -199,7 +191,6 @@ fn the_end_of_a_call_reaches_the_other_side_as_what_it_is() {
     closes("aborted");
 }
 
-// covers: C8a
 #[test]
 fn a_slow_caller_holds_an_app_of_http2_back_and_a_slow_app_its_caller() {
     let node = Node::with(plan());
@@ -239,7 +230,6 @@ fn a_slow_caller_holds_an_app_of_http2_back_and_a_slow_app_its_caller() {
     }
 }
 
-// covers: C3e
 #[test]
 fn a_plain_connection_to_a_grpc_port_is_no_call() {
     let node = Node::with(plan());

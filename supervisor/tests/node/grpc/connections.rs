@@ -9,7 +9,6 @@ use nova_harness::{A, App, Node, until};
 
 use super::support::{GET, WATCH, as_x, call, head, message, plan, polite, serve, unary};
 
-// covers: C8b
 #[test]
 fn calls_of_one_caller_share_a_connection_to_the_app_and_callers_do_not() {
     let node = Node::with(plan());
@@ -75,7 +74,6 @@ fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
     [open, most]
 }
 
-// covers: C8b
 #[test]
 fn an_app_that_allows_few_streams_gets_more_connections() {
     let node = Node::with(plan());
@@ -96,7 +94,6 @@ fn an_app_that_allows_few_streams_gets_more_connections() {
     until("all five are closed", || open.load(Ordering::SeqCst) == 0);
 }
 
-// covers: C8b
 #[test]
 fn what_an_app_allows_is_known_on_the_next_connection_before_it_says_so() {
     let node = Node::with(plan());
@@ -112,7 +109,6 @@ fn what_an_app_allows_is_known_on_the_next_connection_before_it_says_so() {
     assert!(most.load(Ordering::SeqCst) <= 2, "{most:?}");
 }
 
-// covers: C8b
 #[test]
 fn a_connection_on_which_an_app_allows_no_more_streams_is_left_for_another_one() {
     let node = Node::with(plan());
@@ -129,7 +125,6 @@ fn a_connection_on_which_an_app_allows_no_more_streams_is_left_for_another_one()
     assert_eq!(node.guest(A).app.connections.load(Ordering::SeqCst), 3, "each shut for the others");
 }
 
-// covers: C8b
 #[test]
 fn a_call_to_an_app_that_allows_no_streams_at_all_fails_soon() {
     let node = Node::with(plan());

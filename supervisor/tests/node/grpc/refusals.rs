@@ -8,8 +8,6 @@ use nova_harness::{A, Link, Node, is};
 
 use super::support::{GET, RPC, as_x, call, decoded, head, message, plan, polite, serve, unary};
 
-// covers: C4b
-// covers: C4.1, L21b
 #[test]
 fn a_denial_is_status_7_in_headers_alone_and_says_nothing_of_rules() {
     let node = Node::with(plan());
@@ -65,7 +63,6 @@ fn a_denial_is_status_7_in_headers_alone_and_says_nothing_of_rules() {
     }
 }
 
-// covers: C4b
 #[test]
 fn other_refusals_have_the_status_that_clients_act_on() {
     let node = Node::with(plan());
@@ -88,7 +85,6 @@ fn other_refusals_have_the_status_that_clients_act_on() {
     node.audited(2, |line| is(line, &[("kind", "request"), ("verdict", "error")]) && line["grpc_status"] == 14);
 }
 
-// covers: C14h
 #[test]
 fn answers_of_http2_are_checked_as_those_of_http1() {
     let node = Node::with(plan());
@@ -159,7 +155,6 @@ fn answers_of_http2_are_checked_as_those_of_http1() {
     assert!(reply.trailers.is_empty(), "{reply:?}");
 }
 
-// covers: C14h
 #[test]
 fn apps_that_break_the_rules_of_frames_fail_their_own_calls_only() {
     let node = Node::with(plan());

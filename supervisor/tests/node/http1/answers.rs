@@ -14,7 +14,6 @@ fn bad(stand: &Stand, cases: &[String]) {
     judge_each(stand, cases, Then::Stay, Sees::BadGateway);
 }
 
-// covers: C14.1, C5.58
 #[test]
 fn item_58_an_answer_with_length_and_chunked_becomes_502_in_both_orders() {
     let (length, chunked) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
@@ -30,7 +29,6 @@ fn item_58_an_answer_with_length_and_chunked_becomes_502_in_both_orders() {
     );
 }
 
-// covers: C14.2, C5.58
 #[test]
 fn item_58_an_answer_with_two_lengths_or_one_that_is_no_number_becomes_502() {
     let with = |fields: &str| format!("{OK}{fields}\r\nEVIL");
@@ -49,7 +47,6 @@ fn item_58_an_answer_with_two_lengths_or_one_that_is_no_number_becomes_502() {
     );
 }
 
-// covers: C14.3, C5.58
 #[test]
 fn item_58_an_answer_with_another_coding_becomes_502() {
     let with = |value: &str| format!("{OK}Transfer-Encoding: {value}\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n");
@@ -61,7 +58,6 @@ fn item_58_an_answer_with_another_coding_becomes_502() {
     bad(&Stand::start(), &cases);
 }
 
-// covers: C14.4
 #[test]
 fn an_answer_with_a_bare_lf_a_bare_cr_a_folded_or_a_broken_header_becomes_502() {
     let with = |field: &str| format!("{OK}{field}Content-Length: 4\r\n\r\nEVIL");
@@ -83,7 +79,6 @@ fn an_answer_with_a_bare_lf_a_bare_cr_a_folded_or_a_broken_header_becomes_502() 
     );
 }
 
-// covers: C14.5
 #[test]
 fn an_answer_whose_first_line_is_none_becomes_502() {
     let lines = [
@@ -103,7 +98,6 @@ fn an_answer_whose_first_line_is_none_becomes_502() {
     bad(&Stand::start(), &lines.map(|line| format!("{line}\r\nContent-Length: 4\r\n\r\nEVIL")));
 }
 
-// covers: C14.6, C5.58
 #[test]
 fn item_58_a_switch_of_protocols_that_nobody_asked_for_becomes_502() {
     let switch = "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: ";
@@ -118,7 +112,6 @@ fn item_58_a_switch_of_protocols_that_nobody_asked_for_becomes_502() {
     );
 }
 
-// covers: C14.7, C5.58
 #[test]
 fn item_58_interim_answers_pass_by_and_a_flood_of_them_becomes_502() {
     let stand = Stand::start();
@@ -134,7 +127,6 @@ fn item_58_interim_answers_pass_by_and_a_flood_of_them_becomes_502() {
     judge(&stand, "HTTP/1.1 100 Continue\r\n\r\n", Then::Close, Sees::BadGateway);
 }
 
-// covers: C14.8, C5.58
 #[test]
 fn item_58_a_body_where_none_may_be_reaches_nobody() {
     let stand = Stand::start();
@@ -151,7 +143,6 @@ fn item_58_a_body_where_none_may_be_reaches_nobody() {
     );
 }
 
-// covers: C14.9, C5.58
 #[test]
 fn item_58_a_body_of_an_answer_to_head_is_not_the_answer_to_the_next_request() {
     let stand = Stand::start();
@@ -175,7 +166,6 @@ fn item_58_a_body_of_an_answer_to_head_is_not_the_answer_to_the_next_request() {
     }
 }
 
-// covers: C14.10
 #[test]
 fn an_answer_with_a_giant_head_becomes_502() {
     let long = "y".repeat(70_000);
@@ -190,7 +180,6 @@ fn an_answer_with_a_giant_head_becomes_502() {
     );
 }
 
-// covers: C14.11
 #[test]
 fn a_head_of_an_answer_that_never_ends_becomes_502() {
     let stand = Stand::start();
@@ -198,7 +187,6 @@ fn a_head_of_an_answer_that_never_ends_becomes_502() {
     judge(&stand, &"X".repeat(1000), Then::Repeat, Sees::BadGateway);
 }
 
-// covers: C14.12
 #[test]
 fn an_answer_with_as_many_headers_as_the_gate_takes_reaches_the_caller() {
     let stand = Stand::start();
@@ -211,7 +199,6 @@ fn an_answer_with_as_many_headers_as_the_gate_takes_reaches_the_caller() {
     judge(&stand, &format!("{OK}X: {long}\r\nContent-Length: 4\r\n\r\nfine"), Then::Answer, Sees::Whole(200, "fine"));
 }
 
-// covers: C14.13
 #[test]
 fn bytes_behind_an_answer_are_never_the_next_callers_answer() {
     let stand = Stand::start();
@@ -225,7 +212,6 @@ fn bytes_behind_an_answer_are_never_the_next_callers_answer() {
     judge_each(&stand, &whole, Then::Stay, Sees::Whole(200, "fine"));
 }
 
-// covers: C14.14, C7.1
 #[test]
 fn an_app_cannot_speak_as_the_supervisor_or_send_callers_elsewhere() {
     let stand = Stand::start();
@@ -252,7 +238,6 @@ fn an_app_cannot_speak_as_the_supervisor_or_send_callers_elsewhere() {
     stand.node.audited_once(|line| line["decision_id"] == own.decision_id().as_str());
 }
 
-// covers: C14.15
 #[test]
 fn trailers_of_an_answer_reach_a_caller_that_wants_them_without_those_of_ours() {
     let stand = Stand::start();

@@ -9,7 +9,6 @@ use nova_harness::{A, is, read_head, read_request, until};
 use super::smuggling::{CHUNKED, SMUGGLED, post};
 use super::support::{HOST, ORDER, POST, Stand, Wanted, get, rest};
 
-// covers: C5.52
 #[test]
 fn requests_that_come_byte_by_byte_are_the_same_requests() {
     let stand = Stand::start();
@@ -41,7 +40,6 @@ fn requests_that_come_byte_by_byte_are_the_same_requests() {
     stand.app_got(&[]);
 }
 
-// covers: C5.52
 #[test]
 fn a_request_that_the_app_failed_is_not_blamed_on_the_malformed_one_behind_it() {
     let stand = Stand::start();
@@ -65,7 +63,6 @@ fn a_request_that_the_app_failed_is_not_blamed_on_the_malformed_one_behind_it() 
     stand.node.audited_once(|line| is(line, &[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")]));
 }
 
-// covers: C5.52
 #[test]
 fn nothing_behind_a_request_that_closes_is_served() {
     let stand = Stand::start();
@@ -78,7 +75,6 @@ fn nothing_behind_a_request_that_closes_is_served() {
     stand.app_got(&[Wanted::order()]);
 }
 
-// covers: C14.24
 #[test]
 fn an_app_that_refuses_an_upload_and_closes_is_heard() {
     let stand = Stand::start();
@@ -103,7 +99,6 @@ fn an_app_that_refuses_an_upload_and_closes_is_heard() {
     }
 }
 
-// covers: C14.25
 #[test]
 fn an_app_that_answers_before_it_is_asked_shifts_no_answers_to_other_callers() {
     let stand = Stand::start();
@@ -130,7 +125,6 @@ fn an_app_that_answers_before_it_is_asked_shifts_no_answers_to_other_callers() {
     }
 }
 
-// covers: C14.26
 #[test]
 fn what_apps_may_write_reaches_the_caller_and_a_status_text_beyond_ascii_does_not() {
     let stand = Stand::start();
@@ -148,7 +142,6 @@ fn what_apps_may_write_reaches_the_caller_and_a_status_text_beyond_ascii_does_no
     assert!(answer.contains("filename=\"caf\u{e9}\""), "{answer}");
 }
 
-// covers: C5.48
 #[test]
 fn a_head_that_trickles_is_given_up_in_time() {
     let stand = Stand::start();
@@ -171,7 +164,6 @@ fn a_head_that_trickles_is_given_up_in_time() {
     stand.app_got(&[]);
 }
 
-// covers: C5.55
 #[test]
 fn a_refused_upgrade_leaves_nothing_behind_it_unread_or_undecided() {
     let stand = Stand::start();
@@ -196,7 +188,6 @@ fn a_refused_upgrade_leaves_nothing_behind_it_unread_or_undecided() {
     assert!(!stand.node.guest(A).app.seen().iter().any(|got| got.contains("SMUGGLED")));
 }
 
-// covers: C5.59
 #[test]
 fn a_body_that_an_app_refuses_unread_is_not_its_next_request() {
     let stand = Stand::start();

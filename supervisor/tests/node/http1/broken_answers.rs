@@ -116,7 +116,6 @@ fn broken(stand: &Stand, cases: &[String], then: Then) {
     judge_each(stand, cases, then, Sees::Broken);
 }
 
-// covers: C14.16
 #[test]
 fn a_chunk_of_an_answer_that_is_none_breaks_the_answer_off() {
     let chunks = [
@@ -135,7 +134,6 @@ fn a_chunk_of_an_answer_that_is_none_breaks_the_answer_off() {
     broken(&Stand::start(), &chunks.map(|chunk| format!("{CHUNKED}{chunk}")), Then::Stay);
 }
 
-// covers: C14.17
 #[test]
 fn a_trailer_that_is_giant_never_ends_or_frames_breaks_the_answer_off() {
     let stand = Stand::start();
@@ -162,7 +160,6 @@ fn a_trailer_that_is_giant_never_ends_or_frames_breaks_the_answer_off() {
     stand.settle();
 }
 
-// covers: C14.18
 #[test]
 fn an_answer_that_ends_early_is_never_whole_for_its_caller() {
     for half_close in [true, false] {
@@ -180,7 +177,6 @@ fn an_answer_that_ends_early_is_never_whole_for_its_caller() {
     }
 }
 
-// covers: C14.19
 #[test]
 fn an_answer_that_only_its_end_delimits_is_whole_when_it_ends_and_broken_when_it_is_cut() {
     // A link that carries records tells the two apart.
@@ -204,7 +200,6 @@ pub(crate) fn with_plain_port() -> Plan {
     Plan { rules: format!("{RULES}{PLAIN_RULE}"), ..plan }
 }
 
-// covers: C14.20
 #[test]
 fn an_old_client_sees_from_the_end_of_the_connection_that_an_answer_broke_off() {
     // HTTP/1.0 has no chunks: the end of the connection is the end of the answer, so a broken answer must end otherwise.
@@ -219,7 +214,6 @@ fn an_old_client_sees_from_the_end_of_the_connection_that_an_answer_broke_off() 
     }
 }
 
-// covers: C14.29
 #[test]
 fn an_old_client_without_tls_sees_a_reset_where_an_answer_broke_off_and_an_end_where_it_is_whole() {
     let stand = Stand::with(with_plain_port());
@@ -258,7 +252,6 @@ fn old_caller(stand: &Stand, from: u8) -> std::net::TcpStream {
     tcp
 }
 
-// covers: C14.21
 #[test]
 fn a_request_that_breaks_off_is_never_whole_for_the_app() {
     let stand = Stand::start();
@@ -282,7 +275,6 @@ fn a_request_that_breaks_off_is_never_whole_for_the_app() {
     stand.still_serves();
 }
 
-// covers: C14.22
 #[test]
 fn a_caller_that_goes_away_takes_the_connection_to_the_app_with_it() {
     let stand = Stand::start();

@@ -48,7 +48,6 @@ fn spellings(name: &str) -> Vec<String> {
     all
 }
 
-// covers: C7.2
 #[test]
 fn no_claim_about_the_caller_reaches_the_app_in_any_spelling() {
     let stand = Stand::start();
@@ -59,7 +58,6 @@ fn no_claim_about_the_caller_reaches_the_app_in_any_spelling() {
     }
 }
 
-// covers: C7.3
 #[test]
 fn naming_our_headers_in_connection_removes_the_callers_copies_and_not_ours() {
     let stand = Stand::start();
@@ -72,7 +70,6 @@ fn naming_our_headers_in_connection_removes_the_callers_copies_and_not_ours() {
     }
 }
 
-// covers: C7.4
 #[test]
 fn a_port_without_certificates_gives_the_app_an_address_and_no_identity() {
     let stand = Stand::with(with_plain_port());
@@ -94,7 +91,6 @@ fn a_port_without_certificates_gives_the_app_an_address_and_no_identity() {
     stand.still_serves();
 }
 
-// covers: C5.57
 #[test]
 fn a_request_with_as_many_headers_as_the_gate_takes_reaches_the_app() {
     let stand = Stand::start();

@@ -4,7 +4,6 @@ use nova_harness::{A, B, HTTPS, Plan, RULES, Tls, config, dial, is};
 
 use super::support::{HOST, ORDER, Stand, Wanted, get};
 
-// covers: C5.31
 #[test]
 fn item_31_an_absolute_target_and_its_host_name_one_destination() {
     let stand = Stand::start();
@@ -42,7 +41,6 @@ fn item_31_an_absolute_target_and_its_host_name_one_destination() {
     );
 }
 
-// covers: C5.32
 #[test]
 fn item_32_a_connect_to_a_port_is_refused_whatever_its_host_says() {
     let stand = Stand::start();
@@ -50,7 +48,6 @@ fn item_32_a_connect_to_a_port_is_refused_whatever_its_host_says() {
     stand.refuses(400, &[connect(HOST), connect("Host: service-a.t.nova:8443\r\n"), connect("Host: b.t.nova\r\n")]);
 }
 
-// covers: C5.33
 #[test]
 fn item_33_neither_server_name_nor_host_leads_to_another_workload() {
     let stand = Stand::start();
@@ -65,7 +62,6 @@ fn item_33_neither_server_name_nor_host_leads_to_another_workload() {
     assert!(lines.iter().all(|line| line["workload"] == "service-a"), "{lines:#?}");
 }
 
-// covers: C5.34
 #[test]
 fn item_34_pseudo_headers_are_no_headers() {
     let stand = Stand::start();
@@ -81,7 +77,6 @@ fn item_34_pseudo_headers_are_no_headers() {
     );
 }
 
-// covers: C5.35
 #[test]
 fn item_35_a_second_host_is_refused_in_every_spelling() {
     let stand = Stand::start();
@@ -108,7 +103,6 @@ fn item_35_a_second_host_is_refused_in_every_spelling() {
     );
 }
 
-// covers: C5.36
 #[test]
 fn item_36_a_target_in_the_form_of_another_method_is_refused() {
     let stand = Stand::start();
@@ -132,7 +126,6 @@ fn item_36_a_target_in_the_form_of_another_method_is_refused() {
     stand.declines(403, &[format!("OPTIONS * HTTP/1.1\r\n{HOST}\r\n")]);
 }
 
-// covers: C5.37
 #[test]
 fn item_37_the_scheme_of_an_absolute_target_changes_nothing_and_others_are_refused() {
     let stand = Stand::start();
@@ -143,7 +136,6 @@ fn item_37_the_scheme_of_an_absolute_target_changes_nothing_and_others_are_refus
     stand.refuses(400, &["ws", "h2c", "httpx", "http+unix", ""].map(absolute));
 }
 
-// covers: C5.38
 #[test]
 fn item_38_ports_are_plain_numbers_from_1_to_65535() {
     let stand = Stand::start();
@@ -155,7 +147,6 @@ fn item_38_ports_are_plain_numbers_from_1_to_65535() {
     stand.serves(host(":65535"), &[200], &[Wanted::order().host("service-a.t.nova:65535")]);
 }
 
-// covers: C5.39
 #[test]
 fn item_39_a_connect_with_a_body_is_refused_with_its_body() {
     let stand = Stand::start();
@@ -171,7 +162,6 @@ fn item_39_a_connect_with_a_body_is_refused_with_its_body() {
     );
 }
 
-// covers: C5.40
 #[test]
 fn item_40_what_is_not_http_is_refused_with_what_follows_it() {
     let stand = Stand::start();
@@ -191,7 +181,6 @@ fn item_40_what_is_not_http_is_refused_with_what_follows_it() {
     );
 }
 
-// covers: C5.41
 #[test]
 fn item_41_a_call_that_names_another_destination_is_never_forwarded_there() {
     // The port is no proxy: nothing loops through it, and nothing about hops is believed or added.

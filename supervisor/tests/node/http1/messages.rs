@@ -5,7 +5,6 @@ use nova_harness::read_head;
 use super::smuggling::{CHUNKED, SMUGGLED, post};
 use super::support::{HOST, ORDER, Stand, Wanted, answer_to_head, get, rest};
 
-// covers: C5.51
 #[test]
 fn item_51_trailers_pass_unless_they_frame_identify_or_never_end() {
     let stand = Stand::start();
@@ -32,7 +31,6 @@ fn item_51_trailers_pass_unless_they_frame_identify_or_never_end() {
     );
 }
 
-// covers: C5.52
 #[test]
 fn item_52_each_request_of_a_pipeline_is_decided_alone_and_nothing_follows_a_malformed_one() {
     let stand = Stand::start();
@@ -51,7 +49,6 @@ fn item_52_each_request_of_a_pipeline_is_decided_alone_and_nothing_follows_a_mal
     stand.app_got(&[Wanted::order()]);
 }
 
-// covers: C5.53
 #[test]
 fn item_53_trace_has_no_body_and_a_get_without_one_is_sent_so() {
     let stand = Stand::start();
@@ -65,7 +62,6 @@ fn item_53_trace_has_no_body_and_a_get_without_one_is_sent_so() {
     stand.app_got(&[Wanted::line("HEAD /v1/orders/42")]);
 }
 
-// covers: C5.54
 #[test]
 fn item_54_other_versions_are_refused_and_http_1_0_is_answered_in_kind() {
     let stand = Stand::start();
@@ -95,7 +91,6 @@ fn item_54_other_versions_are_refused_and_http_1_0_is_answered_in_kind() {
     stand.app_got(&[Wanted::order(), Wanted::order().host("service-a")]);
 }
 
-// covers: C5.55
 #[test]
 fn item_55_an_offer_of_h2c_is_served_as_http_1_1_and_goes_no_further() {
     let stand = Stand::start();
@@ -117,7 +112,6 @@ fn item_55_an_offer_of_h2c_is_served_as_http_1_1_and_goes_no_further() {
     stand.serves(format!("{posted}{ORDER}"), &[200, 200], &[got, Wanted::order()]);
 }
 
-// covers: C5.56
 #[test]
 fn item_56_what_connection_names_stays_on_its_hop_and_takes_nothing_of_ours_away() {
     let stand = Stand::start();
@@ -139,7 +133,6 @@ fn item_56_what_connection_names_stays_on_its_hop_and_takes_nothing_of_ours_away
     );
 }
 
-// covers: C5.57
 #[test]
 fn item_57_headers_for_proxies_and_headers_of_ours_are_removed() {
     let stand = Stand::start();
@@ -154,7 +147,6 @@ fn item_57_headers_for_proxies_and_headers_of_ours_are_removed() {
     );
 }
 
-// covers: C5.59
 #[test]
 fn item_59_only_100_continue_can_be_expected_and_only_of_a_request_that_is_granted() {
     let stand = Stand::start();

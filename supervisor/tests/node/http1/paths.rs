@@ -49,7 +49,6 @@ const AMBIGUOUS: &[&str] = &[
     "/v1/orders/<42>",
 ];
 
-// covers: C5.60
 #[test]
 fn item_60_a_path_that_two_servers_read_in_two_ways_is_refused_before_any_decision() {
     let stand = Stand::start();
@@ -65,7 +64,6 @@ fn ordered(change: Value) -> Stand {
     Stand::with(Plan::default().edit_rule("x-to-a", change.clone()).edit_rule("partner-to-a", change))
 }
 
-// covers: C5.60e
 #[test]
 fn item_60_an_escaped_slash_is_refused_where_no_rule_of_the_port_accepts_it_also_in_audit_mode() {
     for (change, what) in [(json!({}), "enforced"), (json!({"audit": true}), "in audit mode")] {
@@ -82,7 +80,6 @@ fn item_60_an_escaped_slash_is_refused_where_no_rule_of_the_port_accepts_it_also
     }
 }
 
-// covers: C5.60e
 #[test]
 fn item_60_where_a_rule_accepts_it_an_escaped_slash_is_sent_as_it_was_decided() {
     let stand = ordered(json!({"http": {"encoded_slash": true}}));
@@ -101,7 +98,6 @@ fn item_60_where_a_rule_accepts_it_an_escaped_slash_is_sent_as_it_was_decided() 
     stand.declines(400, &AMBIGUOUS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
 }
 
-// covers: L3e
 #[test]
 fn item_60_where_no_rule_accepts_them_paths_with_two_readings_are_refused_with_the_option_that_would() {
     let percent = ("escaped_percent", "encoded_percent", ["/v1/orders/ts=00%253A00/p", "/v1/orders/%25%34%31"]);
@@ -118,7 +114,6 @@ fn item_60_where_no_rule_accepts_them_paths_with_two_readings_are_refused_with_t
     }
 }
 
-// covers: L3e
 #[test]
 fn item_60_a_rule_that_accepts_them_matches_every_reading_and_the_path_is_sent_unchanged() {
     let stand = ordered(json!({"http": {"encoded_percent": true, "empty_segments": true}}));
@@ -131,7 +126,6 @@ fn item_60_a_rule_that_accepts_them_matches_every_reading_and_the_path_is_sent_u
     stand.declines(400, &[get("/v1/orders/g%2Fp", "")]);
 }
 
-// covers: C5.60b
 #[test]
 fn item_60_a_target_with_a_fragment_is_refused() {
     let stand = Stand::start();
@@ -140,7 +134,6 @@ fn item_60_a_target_with_a_fragment_is_refused() {
     stand.refuses(400, &targets.map(|target| get(target, "")));
 }
 
-// covers: C5.60c
 #[test]
 fn item_60_a_path_is_decided_in_exactly_the_spelling_that_is_sent() {
     let stand = Stand::start();
@@ -162,7 +155,6 @@ fn item_60_a_path_is_decided_in_exactly_the_spelling_that_is_sent() {
     }
 }
 
-// covers: C5.61
 #[test]
 fn item_61_a_header_that_asks_for_another_method_is_refused_in_every_spelling() {
     let stand = Stand::start();
@@ -178,7 +170,6 @@ fn item_61_a_header_that_asks_for_another_method_is_refused_in_every_spelling() 
     stand.declines(400, &names.map(|name| get("/v1/orders/42", &format!("{name}: DELETE\r\n"))));
 }
 
-// covers: C5.61b
 #[test]
 fn item_61_a_parameter_that_asks_for_another_method_is_refused_in_every_spelling() {
     let stand = Stand::start();
@@ -199,8 +190,6 @@ fn item_61_a_parameter_that_asks_for_another_method_is_refused_in_every_spelling
     stand.serves(get(target, ""), &[200], &[Wanted::line(&format!("GET {target}"))]);
 }
 
-// covers: C4c
-// covers: C5.61c
 #[test]
 fn item_61_trace_and_track_are_refused_even_by_a_rule_for_every_method() {
     let stand = Stand::with(Plan::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
@@ -222,7 +211,6 @@ fn item_61_trace_and_track_are_refused_even_by_a_rule_for_every_method() {
     stand.serves(ask("PURGE"), &[200], &[wanted]);
 }
 
-// covers: C5.62
 #[test]
 fn item_62_a_redirect_is_relayed_and_where_it_leads_is_judged_when_it_is_asked_for() {
     let stand = Stand::start();

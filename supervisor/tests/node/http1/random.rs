@@ -82,7 +82,6 @@ fn mutated(mut text: String, edits: Vec<(prop::sample::Index, bool, String)>) ->
     text
 }
 
-// covers: C5.42, C5.60
 #[test]
 fn nothing_that_an_app_could_take_for_a_request_was_not_decided() {
     let stand = Stand::start();
@@ -129,7 +128,6 @@ fn answers() -> impl Strategy<Value = String> {
     (parts, edits).prop_map(|(parts, edits)| mutated(parts.concat(), edits))
 }
 
-// covers: C14.13
 #[test]
 fn nothing_of_an_answer_is_left_for_the_next_caller() {
     let stand = Stand::start();

@@ -14,7 +14,6 @@ fn all_methods() -> Stand {
     Stand::with(Plan::default().edit_rule("x-to-a", json!({"http": {"methods": ["*"]}})))
 }
 
-// covers: L3a
 #[test]
 fn a_body_that_few_expect_goes_as_it_came_and_its_connection_serves_nobody_after_it() {
     let stand = all_methods();
@@ -48,7 +47,6 @@ fn reads_heads_alone(mut link: Link, app: &App) {
     }
 }
 
-// covers: L3a
 #[test]
 fn an_app_that_reads_no_body_of_a_get_does_not_take_it_for_a_request() {
     let stand = all_methods();
@@ -95,7 +93,6 @@ fn echoes(mut link: Link, _: &App) {
     }
 }
 
-// covers: L3b
 #[test]
 fn values_beyond_ascii_pass_both_ways_byte_for_byte() {
     let stand = Stand::start();
@@ -124,7 +121,6 @@ fn values_beyond_ascii_pass_both_ways_byte_for_byte() {
     }
 }
 
-// covers: L3b
 #[test]
 fn what_frames_or_routes_a_message_stays_ascii() {
     let stand = Stand::start();
@@ -139,7 +135,6 @@ fn what_frames_or_routes_a_message_stays_ascii() {
     stand.refuses(400, &[b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-\xe0.t.nova\r\n\r\n"]);
 }
 
-// covers: L3c
 #[test]
 fn what_clients_leave_raw_in_paths_is_decided_and_sent_escaped() {
     let stand = Stand::start();
@@ -170,7 +165,6 @@ fn what_clients_leave_raw_in_paths_is_decided_and_sent_escaped() {
     stand.declines(400, &refused.map(|path| get(path, "")));
 }
 
-// covers: L3c
 #[test]
 fn a_query_passes_byte_for_byte() {
     let stand = Stand::start();
@@ -207,7 +201,6 @@ fn a_query_passes_byte_for_byte() {
     );
 }
 
-// covers: L3d
 #[test]
 fn a_segment_of_one_dot_is_dropped_and_one_of_two_is_refused() {
     let stand = Stand::start();
@@ -237,7 +230,6 @@ fn a_segment_of_one_dot_is_dropped_and_one_of_two_is_refused() {
     stand.declines(403, &[get("/v1/./admin", ""), get("/v1/./orders", "")]);
 }
 
-// covers: L3f
 #[test]
 fn harmless_spellings_of_the_framing_are_understood_and_sent_in_one() {
     let stand = Stand::start();
@@ -262,7 +254,6 @@ fn harmless_spellings_of_the_framing_are_understood_and_sent_in_one() {
     stand.refuses(400, &bad.map(|value| post(&format!("Content-Length:{value}\r\n"), "hello")));
 }
 
-// covers: L3f
 #[test]
 fn an_override_that_names_the_method_itself_changes_nothing() {
     let stand = Stand::start();
@@ -290,7 +281,6 @@ fn an_override_that_names_the_method_itself_changes_nothing() {
     );
 }
 
-// covers: L3f
 #[test]
 fn padded_and_extended_chunks_of_an_app_are_read_and_not_passed_on() {
     let stand = Stand::start();
@@ -341,7 +331,6 @@ fn refusal(stand: &Stand, request: impl AsRef<[u8]>) -> (String, serde_json::Val
     (problem["detail"].as_str().expect("a text").to_owned(), line)
 }
 
-// covers: L4a
 #[test]
 fn a_refusal_says_what_was_wrong_and_where_and_its_line_says_the_same() {
     let stand = Stand::start();

@@ -20,7 +20,6 @@ fn bare(stand: &Stand, who: &nova_supervisor::identity::Issued, request: &str) -
     format!("{head}\n{text}").replace(&id, "ID")
 }
 
-// covers: C4.1, C14.23
 #[test]
 fn forbidden_and_unknown_are_answered_with_the_same_bytes() {
     let stand = Stand::start();
@@ -56,7 +55,6 @@ fn forbidden_and_unknown_are_answered_with_the_same_bytes() {
     }
 }
 
-// covers: C4.2
 #[test]
 fn whoever_has_no_grant_reads_no_byte_on_any_port() {
     let stand = Stand::start();
@@ -77,7 +75,6 @@ fn whoever_has_no_grant_reads_no_byte_on_any_port() {
     }
 }
 
-// covers: C4.3
 #[test]
 fn a_malformed_request_is_answered_with_what_was_wrong_and_without_a_value() {
     let stand = Stand::start();
@@ -102,7 +99,6 @@ fn a_malformed_request_is_answered_with_what_was_wrong_and_without_a_value() {
     }
 }
 
-// covers: C5.48
 #[test]
 fn what_a_caller_sends_forges_no_line_of_the_log() {
     let stand = Stand::start();
@@ -135,7 +131,6 @@ fn what_a_caller_sends_forges_no_line_of_the_log() {
     assert_eq!(allowed, 2);
 }
 
-// covers: C5.48
 #[test]
 fn a_refusal_says_who_called_what_also_when_nothing_could_be_parsed() {
     let stand = Stand::start();

@@ -13,7 +13,6 @@ pub(crate) fn post(fields: &str, body: &str) -> String {
     format!("{POST}{fields}\r\n{body}")
 }
 
-// covers: C5.42
 #[test]
 fn item_42_length_beside_chunked_is_refused_in_both_orders() {
     let stand = Stand::start();
@@ -32,7 +31,6 @@ fn item_42_length_beside_chunked_is_refused_in_both_orders() {
     assert!(lines.iter().all(|line| is(line, &[("kind", "connection"), ("verdict", "deny")])), "{lines:#?}");
 }
 
-// covers: C5.43
 #[test]
 fn item_43_two_lengths_are_refused_equal_or_not() {
     let stand = Stand::start();
@@ -52,7 +50,6 @@ fn item_43_two_lengths_are_refused_equal_or_not() {
     );
 }
 
-// covers: C5.44
 #[test]
 fn item_44_any_coding_but_one_plain_chunked_is_refused() {
     let stand = Stand::start();
@@ -91,7 +88,6 @@ fn item_44_any_coding_but_one_plain_chunked_is_refused() {
     );
 }
 
-// covers: C5.45
 #[test]
 fn item_45_space_around_a_name_is_refused() {
     let stand = Stand::start();
@@ -112,7 +108,6 @@ fn item_45_space_around_a_name_is_refused() {
     );
 }
 
-// covers: C5.46
 #[test]
 fn item_46_a_bare_lf_or_cr_ends_no_line() {
     let stand = Stand::start();
@@ -145,7 +140,6 @@ fn item_46_a_bare_lf_or_cr_ends_no_line() {
     );
 }
 
-// covers: C5.47
 #[test]
 fn item_47_a_folded_header_is_refused() {
     let stand = Stand::start();
@@ -166,7 +160,6 @@ fn item_47_a_folded_header_is_refused() {
     stand.refuses_in_body(CHUNKED, &["0\r\nX: y\r\n z\r\n\r\n"]);
 }
 
-// covers: C5.48
 #[test]
 fn item_48_control_and_non_ascii_bytes_are_refused() {
     let stand = Stand::start();
@@ -188,7 +181,6 @@ fn item_48_control_and_non_ascii_bytes_are_refused() {
     stand.refuses(400, &cases);
 }
 
-// covers: C5.49
 #[test]
 fn item_49_a_length_that_is_not_plain_digits_is_refused() {
     let stand = Stand::start();
@@ -216,7 +208,6 @@ fn item_49_a_length_that_is_not_plain_digits_is_refused() {
     );
 }
 
-// covers: C5.50
 #[test]
 fn item_50_a_chunk_with_an_extension_a_bad_size_or_no_line_end_is_refused() {
     let stand = Stand::start();

@@ -130,7 +130,6 @@ fn all_done(node: &Node, host: &Host, asked: usize) {
     assert_eq!(resets, []);
 }
 
-// covers: L2a
 #[test]
 fn an_answer_in_http2_arrives_whole_in_http2_however_it_ends() {
     let node = start();
@@ -164,7 +163,6 @@ fn check(ending: &Ending, method: &str, status: u16, path: &str, reply: &Reply) 
     assert_eq!(reply.get("content-length"), length.as_deref(), "{method} {path}");
 }
 
-// covers: L2a
 #[test]
 fn an_answer_in_http2_arrives_whole_in_http1_and_its_line_says_so() {
     let node = start();
@@ -188,7 +186,6 @@ fn late(link: &mut Link, pieces: &[&str]) -> io::Result<()> {
     Ok(())
 }
 
-// covers: L2a
 #[test]
 fn an_answer_in_http1_whose_end_comes_late_arrives_whole_in_http2() {
     const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";

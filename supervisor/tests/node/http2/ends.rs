@@ -8,7 +8,6 @@ use serde_json::json;
 
 use super::support::{as_x, endless, plan};
 
-// covers: C3d
 #[test]
 fn a_revoked_stream_is_reset_alone_and_a_revoked_pair_is_closed() {
     let node = Node::with(plan());
@@ -36,7 +35,6 @@ fn a_revoked_stream_is_reset_alone_and_a_revoked_pair_is_closed() {
     assert_eq!(closed["close"], "policy_revoked");
 }
 
-// covers: C11a, L1b
 #[test]
 fn who_is_told_to_go_and_answers_no_ping_must_go_all_the_same_however_much_it_asks() {
     let limits = json!({"limits": {"max_lifetime_ms": 500, "close_at_max_lifetime": true}});
@@ -55,7 +53,6 @@ fn who_is_told_to_go_and_answers_no_ping_must_go_all_the_same_however_much_it_as
     assert!(node.audit().iter().any(|line| is(line, &refused)));
 }
 
-// covers: C11h
 #[test]
 fn a_drain_says_goaway_and_lets_streams_finish() {
     let node = Node::with(plan());

@@ -66,7 +66,6 @@ fn ended_calmly(node: &Node, mut h2: H2<TcpStream>, details: &[&str]) {
     until("nothing is left open", || node.open("service-a") == 0);
 }
 
-// covers: C9h
 #[test]
 fn floods_of_frames_that_carry_nothing_are_ended() {
     let floods = [
@@ -87,7 +86,6 @@ fn floods_of_frames_that_carry_nothing_are_ended() {
     }
 }
 
-// covers: C9h
 #[test]
 fn a_body_of_empty_pieces_is_ended() {
     let node = Node::with(plan());
@@ -100,7 +98,6 @@ fn a_body_of_empty_pieces_is_ended() {
     assert_eq!(node.guest(A).app.seen(), [""; 0], "no whole request");
 }
 
-// covers: C9i
 #[test]
 fn streams_that_are_opened_and_reset_at_once_are_ended() {
     let node = Node::with(plan());
@@ -128,7 +125,6 @@ fn streams_that_are_opened_and_reset_at_once_are_ended() {
     assert!(node.guest(A).app.seen().len() < 1000);
 }
 
-// covers: C9i
 #[test]
 fn resets_of_a_stream_that_is_reset_already_are_ended_too() {
     let node = Node::with(plan());
@@ -140,7 +136,6 @@ fn resets_of_a_stream_that_is_reset_already_are_ended_too() {
     assert!(decided <= 1, "{decided} decisions");
 }
 
-// covers: C9i
 #[test]
 fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
     const MOST: u32 = 20_000;
@@ -182,7 +177,6 @@ fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
     ended_calmly(&node, h2, &["reset_flood"]);
 }
 
-// covers: C9h
 #[test]
 fn a_head_without_end_is_ended_and_takes_no_memory() {
     let node = Node::with(plan());
@@ -201,7 +195,6 @@ fn a_head_without_end_is_ended_and_takes_no_memory() {
     the_other_endpoint_serves(&node);
 }
 
-// covers: C9h
 #[test]
 fn fields_that_grow_when_they_are_read_are_refused() {
     let node = Node::with(plan());
@@ -222,7 +215,6 @@ fn fields_that_grow_when_they_are_read_are_refused() {
     the_other_endpoint_serves(&node);
 }
 
-// covers: C9h
 #[test]
 fn heads_have_a_size_and_a_number_of_fields() {
     let node = Node::with(plan());
@@ -252,7 +244,6 @@ fn heads_have_a_size_and_a_number_of_fields() {
     assert_eq!(node.guest(A).app.seen().len(), 2);
 }
 
-// covers: C9h
 #[test]
 fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_alone() {
     const MOST: u32 = 250;
@@ -290,7 +281,6 @@ fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_a
     });
 }
 
-// covers: C9h
 #[test]
 fn a_caller_that_never_ends_its_preface_is_closed() {
     let node = Node::with(plan());

@@ -40,7 +40,6 @@ fn denied_in_an_upload(node: &Node) -> Option<H2<Tls>> {
     is_answer.then_some(h2)
 }
 
-// covers: C12b, C12f
 #[test]
 fn a_denial_leaves_the_rest_of_an_upload_alone_for_a_moment() {
     let node = Node::with(plan());
@@ -55,7 +54,6 @@ fn a_denial_leaves_the_rest_of_an_upload_alone_for_a_moment() {
     assert!(seen.iter().all(|request| request.starts_with("GET ")), "{seen:#?}");
 }
 
-// covers: C12b, C12f
 #[test]
 fn what_an_app_leaves_of_an_upload_holds_up_neither_its_answer_nor_others() {
     let node = Node::with(plan());
@@ -77,7 +75,6 @@ fn what_an_app_leaves_of_an_upload_holds_up_neither_its_answer_nor_others() {
     node.audited(6, |line| is(line, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")]));
 }
 
-// covers: C8a
 #[test]
 fn a_caller_that_reads_slowly_holds_the_app_back() {
     let node = Node::with(plan());
@@ -131,7 +128,6 @@ fn a_caller_that_reads_slowly_holds_the_app_back() {
     assert_eq!(got + rest, 67_108_864);
 }
 
-// covers: C8a
 #[test]
 fn an_app_that_reads_slowly_holds_the_caller_back_and_resets_give_the_room_back() {
     let node = Node::with(plan());

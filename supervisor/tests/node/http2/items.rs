@@ -71,7 +71,6 @@ fn lines(request: &str, line: &str) -> usize {
     request.split("\r\n").filter(|seen| seen.eq_ignore_ascii_case(line)).count()
 }
 
-// covers: C5.38b
 #[test]
 fn item_38_ports_of_an_authority_are_plain_numbers_from_1_to_65535() {
     let mut stand = Stand::start();
@@ -88,7 +87,6 @@ fn item_38_ports_of_an_authority_are_plain_numbers_from_1_to_65535() {
     assert_eq!((seen.len(), lines(&seen[0], "host: service-a.t.nova:65535")), (1, 1), "{seen:?}");
 }
 
-// covers: C5.39b
 #[test]
 fn item_39_a_connect_with_a_body_is_refused_with_its_body() {
     let mut stand = Stand::start();
@@ -105,7 +103,6 @@ fn item_39_a_connect_with_a_body_is_refused_with_its_body() {
     assert_eq!(stand.get(&[]).status(), 200);
 }
 
-// covers: C5.41b
 #[test]
 fn item_41_a_stream_that_names_another_destination_is_never_forwarded_there() {
     let rules = format!(
@@ -123,7 +120,6 @@ fn item_41_a_stream_that_names_another_destination_is_never_forwarded_there() {
     assert_eq!(seen[0].to_ascii_lowercase().matches("\r\nvia:").count(), 1, "{seen:?}");
 }
 
-// covers: C5.49b
 #[test]
 fn item_49_a_length_that_is_not_plain_digits_is_refused() {
     let mut stand = Stand::start();
@@ -155,7 +151,6 @@ fn item_49_a_length_that_is_not_plain_digits_is_refused() {
     assert!(stand.seen()[0].ends_with("\r\n\r\nhello"));
 }
 
-// covers: C5.52b
 #[test]
 fn item_52_a_denied_stream_and_an_allowed_one_in_one_write_are_told_apart() {
     let mut stand = Stand::start();
@@ -200,7 +195,6 @@ fn item_52_a_denied_stream_and_an_allowed_one_in_one_write_are_told_apart() {
     assert!(seen[1].contains("hel") && seen[1].contains("lo"), "{seen:?}");
 }
 
-// covers: C5.54b
 #[test]
 fn item_54_other_versions_are_refused_and_the_app_gets_its_own() {
     let mut stand = Stand::start();
@@ -236,7 +230,6 @@ fn item_54_other_versions_are_refused_and_the_app_gets_its_own() {
     assert_eq!(late.ask(1, "GET", ORDER).status(), 200);
 }
 
-// covers: C5.57b
 #[test]
 fn item_57_headers_for_proxies_and_headers_of_ours_are_removed() {
     let mut stand = Stand::start();
@@ -267,7 +260,6 @@ fn item_57_headers_for_proxies_and_headers_of_ours_are_removed() {
     assert_eq!(stand.seen(), [""; 0]);
 }
 
-// covers: C5.58b
 #[test]
 fn item_58_answers_without_a_body_end_and_answers_with_two_framings_are_none() {
     let mut stand = Stand::start();
@@ -311,7 +303,6 @@ fn item_58_answers_without_a_body_end_and_answers_with_two_framings_are_none() {
     }
 }
 
-// covers: C5.61d
 #[test]
 fn item_61_what_asks_for_another_method_is_refused_in_every_spelling() {
     let mut stand = Stand::with(Plan::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
@@ -346,7 +337,6 @@ fn item_61_what_asks_for_another_method_is_refused_in_every_spelling() {
     assert_eq!(stand.ask(&head("PURGE", ORDER), None).status(), 200);
 }
 
-// covers: C5.62b
 #[test]
 fn item_62_a_redirect_is_relayed_and_where_it_leads_is_judged_when_it_is_asked_for() {
     let mut stand = Stand::start();

@@ -9,8 +9,6 @@ use nova_harness::{A, Node, read_request};
 
 use super::support::{as_x, plan, with};
 
-// covers: C5.34
-// covers: C5.35
 #[test]
 fn authority_and_host_name_one_destination() {
     let node = Node::with(plan());
@@ -48,7 +46,6 @@ fn authority_and_host_name_one_destination() {
     node.audited(2, |line| line["detail"] == "authority_mismatch");
 }
 
-// covers: C5.60
 #[test]
 fn paths_that_two_parsers_read_in_two_ways_reach_nobody() {
     let node = Node::with(plan());
@@ -81,9 +78,6 @@ fn paths_that_two_parsers_read_in_two_ways_reach_nobody() {
     assert_eq!(node.guest(A).app.seen(), [""; 0]);
 }
 
-// covers: C5.42
-// covers: C5.48
-// covers: C5.53
 #[test]
 fn fields_that_frame_twice_or_lie_are_refused() {
     let node = Node::with(plan());
@@ -129,7 +123,6 @@ fn fields_that_frame_twice_or_lie_are_refused() {
     assert_eq!(node.guest(A).app.seen(), [""; 0]);
 }
 
-// covers: C5.43
 #[test]
 fn a_body_of_another_length_than_announced_is_no_request() {
     let node = Node::with(plan());
@@ -146,8 +139,6 @@ fn a_body_of_another_length_than_announced_is_no_request() {
     assert_eq!(h2.ask(5, "GET", "/v1/orders/1").status(), 200);
 }
 
-// covers: C5.37
-// covers: C5.32
 #[test]
 fn methods_that_are_not_carried_are_refused() {
     let node = Node::with(plan());
@@ -173,10 +164,6 @@ fn methods_that_are_not_carried_are_refused() {
     assert_eq!(h2.ask(9, "GET", "/v1/orders/1").status(), 200);
 }
 
-// covers: C14.1
-// covers: C14.6
-// covers: C14.7
-// covers: C14.14
 #[test]
 fn answers_that_are_not_one_message_become_502() {
     let node = Node::with(plan());

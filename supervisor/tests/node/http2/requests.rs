@@ -8,7 +8,6 @@ use serde_json::json;
 
 use super::support::{as_x, plain, plan, with};
 
-// covers: C3a
 #[test]
 fn the_version_is_what_the_handshake_or_the_first_bytes_say() {
     let node = Node::with(plan());
@@ -41,7 +40,6 @@ fn the_version_is_what_the_handshake_or_the_first_bytes_say() {
     assert!(node.guest(A).app.seen().iter().all(|request| request.starts_with(line)), "{:?}", node.guest(A).app.seen());
 }
 
-// covers: C3a
 #[test]
 fn an_app_of_http1_sees_one_ordinary_request_with_the_verified_caller() {
     let node = Node::with(plan());
@@ -71,7 +69,6 @@ fn an_app_of_http1_sees_one_ordinary_request_with_the_verified_caller() {
     assert!(seen.ends_with("\r\n\r\nhello world"), "{seen}");
 }
 
-// covers: C3b
 #[test]
 fn every_stream_is_decided_on_its_own_and_the_connection_goes_on() {
     let node = Node::with(plan());
@@ -98,7 +95,6 @@ fn every_stream_is_decided_on_its_own_and_the_connection_goes_on() {
     assert_eq!(node.guest(A).app.seen().len(), 4);
 }
 
-// covers: C3b
 #[test]
 fn a_caller_without_a_grant_gets_no_frame() {
     let node = Node::with(plan());
@@ -110,7 +106,6 @@ fn a_caller_without_a_grant_gets_no_frame() {
     node.audited_once(|line| is(line, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]));
 }
 
-// covers: C4.1
 #[test]
 fn what_does_not_exist_and_what_is_forbidden_look_the_same() {
     let node = Node::with(plan());
@@ -139,7 +134,6 @@ fn what_does_not_exist_and_what_is_forbidden_look_the_same() {
     assert!(!both[0].0.contains("x-to-a"), "{both:#?}");
 }
 
-// covers: C5.60e
 #[test]
 fn an_escaped_slash_is_sent_as_it_was_decided_where_a_rule_accepts_it_and_refused_elsewhere() {
     let closed = Node::with(plan());
@@ -156,7 +150,6 @@ fn an_escaped_slash_is_sent_as_it_was_decided_where_a_rule_accepts_it_and_refuse
     assert!(closed.guest(A).app.seen().is_empty(), "{:?}", closed.guest(A).app.seen());
 }
 
-// covers: L3a, L3b, L3c, L3d, L3f
 #[test]
 fn what_real_clients_send_passes_as_it_does_in_http1() {
     let node = Node::with(plan());
@@ -185,7 +178,6 @@ fn what_real_clients_send_passes_as_it_does_in_http1() {
     assert!(seen.contains("x-name: caf\u{e9}\r\n") && seen.contains("x-http-method-override: GET\r\n"), "{seen}");
 }
 
-// covers: L4a
 #[test]
 fn a_refusal_of_a_stream_says_what_was_wrong_and_its_line_says_the_same() {
     let node = Node::with(plan());
@@ -223,7 +215,6 @@ fn a_refusal_of_a_stream_says_what_was_wrong_and_its_line_says_the_same() {
     }
 }
 
-// covers: C5.60d
 #[test]
 fn a_fragment_is_cut_before_anything_sees_it_and_the_path_alone_is_decided_and_sent() {
     // Over HTTP/1 it is refused. Here the library gives `:path` parsed, and its parser ends a path at `#`: nobody behind it can
@@ -238,7 +229,6 @@ fn a_fragment_is_cut_before_anything_sees_it_and_the_path_alone_is_decided_and_s
     assert!(node.guest(A).app.seen().iter().all(|request| !request.contains('#')));
 }
 
-// covers: C5.55
 #[test]
 fn an_upgrade_to_h2c_is_ignored_and_answered_in_http1() {
     let node = Node::with(plan());
@@ -259,9 +249,6 @@ fn an_upgrade_to_h2c_is_ignored_and_answered_in_http1() {
     );
 }
 
-// covers: C3c
-// covers: C5.51
-// covers: C5.59
 #[test]
 fn expectations_and_trailers_pass_in_both_directions() {
     let node = Node::with(plan());
@@ -302,7 +289,6 @@ fn expectations_and_trailers_pass_in_both_directions() {
     assert_eq!(node.guest(A).app.seen().len(), 1, "{:?}", node.guest(A).app.seen());
 }
 
-// covers: L3f
 #[test]
 fn a_request_that_an_empty_piece_ends_has_no_body() {
     let node = Node::with(plan());
@@ -327,7 +313,6 @@ fn a_request_that_an_empty_piece_ends_has_no_body() {
     }
 }
 
-// covers: L3f
 #[test]
 fn a_cookie_in_many_pieces_counts_as_one_field_and_goes_on_as_one() {
     let node = Node::with(plan());

@@ -19,7 +19,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-// covers: F3d, F3e
 #[test]
 fn every_command_asks_all_instances_and_names_the_one_that_does_not_answer() {
     let node = Node::start();
@@ -69,7 +68,6 @@ fn every_command_asks_all_instances_and_names_the_one_that_does_not_answer() {
     }
 }
 
-// covers: F3g
 #[test]
 fn an_instance_that_is_given_what_another_one_has_does_not_start_and_says_what_to_do() {
     let node = Node::start();

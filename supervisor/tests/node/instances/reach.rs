@@ -26,7 +26,6 @@ fn until_all_get(node: &Node, wanted: u16) {
     until(&format!("every new caller gets {wanted}"), || (0..MANY).all(gets));
 }
 
-// covers: F3i
 #[test]
 fn who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does() {
     if !inside_with_loopback(&who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does) {
@@ -77,7 +76,6 @@ fn refuses_guest(node: &Node, port: u32) -> bool {
     presence(node, port).is_some_and(|mut presence| has_ended(&mut presence))
 }
 
-// covers: F3m
 #[test]
 fn who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance() {
     if !inside_with_loopback(&who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance) {
@@ -105,7 +103,6 @@ fn who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instanc
     until("it serves again", || says("SERVING") && !refuses_guest(&node, 15001));
 }
 
-// covers: F3k
 #[test]
 fn a_relay_sends_no_calls_to_an_instance_that_cannot_serve_them_while_the_other_one_can() {
     let node = Node::with(Plan {
@@ -132,7 +129,6 @@ fn a_relay_sends_no_calls_to_an_instance_that_cannot_serve_them_while_the_other_
     until("it takes the guest", || !is_refused());
 }
 
-// covers: F3k
 #[test]
 fn a_guest_is_left_to_the_other_instance_when_its_svid_has_ended_at_one() {
     let node = Node::with(svids::plan());
@@ -144,7 +140,6 @@ fn a_guest_is_left_to_the_other_instance_when_its_svid_has_ended_at_one() {
     until("only it refuses the guest", || refuses_guest(&node, 15002) && !refuses_guest(&node, 15001));
 }
 
-// covers: F3n
 #[test]
 fn who_starts_while_the_store_is_away_leaves_the_guest_to_the_instance_that_has_its_credentials() {
     let Some(mut vault) = Vault::start() else { return };

@@ -35,7 +35,6 @@ fn eavesdropper(node: &Node) -> (Upstream, nova_harness::Shared<Vec<u8>>) {
     (upstream, heard)
 }
 
-// covers: L7a, L7b
 #[test]
 fn an_open_intercepted_connection_ends_when_its_pair_is_intercepted_no_more() {
     for now in [
@@ -71,7 +70,6 @@ fn an_open_intercepted_connection_ends_when_its_pair_is_intercepted_no_more() {
     }
 }
 
-// covers: L7a
 #[test]
 fn a_connection_that_is_still_intercepted_stays_open_under_a_new_policy() {
     let node = Node::with(plan());
@@ -92,7 +90,6 @@ fn contradict(data: &mut NodeData) {
     }
 }
 
-// covers: L7a
 #[test]
 fn what_came_in_tls_is_refused_where_the_rule_that_grants_it_speaks_none() {
     let rule = |id: &str, host: &str, paths: &str| {

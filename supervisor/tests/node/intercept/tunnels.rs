@@ -48,7 +48,6 @@ fn no_name(config: &Arc<ClientConfig>) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-// covers: D6e, D17h
 #[test]
 fn t22_a_hello_that_does_not_name_the_tunnels_host_gets_no_answer_and_reaches_nobody() {
     let node = Node::with(plan());
@@ -72,7 +71,6 @@ fn t22_a_hello_that_does_not_name_the_tunnels_host_gets_no_answer_and_reaches_no
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D6e
 #[test]
 fn what_begins_as_tls_and_is_no_hello_is_refused_and_reaches_nobody() {
     let node = Node::with(plan());
@@ -84,7 +82,6 @@ fn what_begins_as_tls_and_is_no_hello_is_refused_and_reaches_nobody() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D6e
 #[test]
 fn f_ec11_a_tunnel_for_one_host_carries_no_hello_for_another() {
     let node = Node::with(plan());
@@ -108,7 +105,6 @@ fn f_ec11_a_tunnel_for_one_host_carries_no_hello_for_another() {
     until("the tunnels reached the host before their first byte", || upstream.accepted() == 4);
 }
 
-// covers: D6e, D17h
 #[test]
 fn t22_a_hello_in_single_bytes_is_read_to_its_end() {
     let node = Node::with(plan());
@@ -128,7 +124,6 @@ fn t22_a_hello_in_single_bytes_is_read_to_its_end() {
     assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
 }
 
-// covers: D6e, D17h
 #[test]
 fn t22_tls_inside_of_tls_and_a_tunnel_inside_of_a_tunnel_reach_nobody() {
     let node = Node::with(plan());
@@ -149,7 +144,6 @@ fn t22_tls_inside_of_tls_and_a_tunnel_inside_of_a_tunnel_reach_nobody() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D6f
 #[test]
 fn an_app_that_pins_or_does_not_trust_is_named_with_what_to_do() {
     let node = Node::with(plan());
@@ -180,7 +174,6 @@ fn an_app_that_pins_or_does_not_trust_is_named_with_what_to_do() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D6c
 #[test]
 fn nobody_else_gets_the_ca_of_a_pod() {
     let node = Node::with(plan());
@@ -198,7 +191,6 @@ fn nobody_else_gets_the_ca_of_a_pod() {
     node.audited_once(|line| is(line, &[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]));
 }
 
-// covers: D6d
 #[test]
 fn a_name_that_came_after_the_guest_started_needs_a_restart() {
     let node = Node::with(plan());
@@ -214,7 +206,6 @@ fn a_name_that_came_after_the_guest_started_needs_a_restart() {
     assert_eq!(upstream.accepted(), 1);
 }
 
-// covers: D6d
 #[test]
 fn a_guest_that_never_asked_has_nothing_that_it_could_trust() {
     let node = Node::with(plan());
@@ -222,7 +213,6 @@ fn a_guest_that_never_asked_has_nothing_that_it_could_trust() {
     node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "intercept_needs_restart")]));
 }
 
-// covers: D6e
 #[test]
 fn every_request_inside_is_decided_and_recorded_as_intercepted() {
     let node = Node::with(plan());
@@ -249,7 +239,6 @@ fn every_request_inside_is_decided_and_recorded_as_intercepted() {
     node.audited(2, |line| line["intercepted"] == true && line["method"] == "CONNECT");
 }
 
-// covers: D9a
 #[test]
 fn an_intercepted_request_gets_its_credential() {
     let key = json!({"name": "key", "form": "bearer", "hosts": ["look.test"], "owner": "o"});
@@ -276,7 +265,6 @@ fn an_intercepted_request_gets_its_credential() {
     node.audited_once(|line| is(line, &[("credential", "key"), ("verdict", "allow")]) && line["intercepted"] == true);
 }
 
-// covers: D6e
 #[test]
 fn every_way_into_a_tunnel_can_be_intercepted_and_plaintext_passes_as_before() {
     let node = Node::with(plan());
@@ -301,7 +289,6 @@ fn every_way_into_a_tunnel_can_be_intercepted_and_plaintext_passes_as_before() {
     assert_eq!(upstream.seen().len(), 4);
 }
 
-// covers: D6g
 #[test]
 fn https_to_a_workload_is_intercepted_where_its_rule_says_so() {
     let node = Node::with(plan());
@@ -320,7 +307,6 @@ fn https_to_a_workload_is_intercepted_where_its_rule_says_so() {
     assert_eq!(ask(&mut inside, "GET", "/v1/orders/2", "service-a:8443").status, 200);
 }
 
-// covers: D6e
 #[test]
 fn no_session_is_taken_up_again() {
     let node = Node::with(plan());
@@ -340,7 +326,6 @@ fn no_session_is_taken_up_again() {
     }
 }
 
-// covers: D6d
 #[test]
 fn the_ca_goes_with_the_endpoint_and_the_framed_link_carries_it_whole() {
     let node = Node::with(Plan { half_close: false, ..plan() });
@@ -357,7 +342,6 @@ fn the_ca_goes_with_the_endpoint_and_the_framed_link_carries_it_whole() {
     assert!(!next.is_empty() && next != pem, "a restarted pod gets a CA of its own");
 }
 
-// covers: D6h
 #[test]
 fn below_an_offline_root_new_names_and_a_guest_that_did_not_ask_need_no_restart() {
     let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
@@ -376,7 +360,6 @@ fn below_an_offline_root_new_names_and_a_guest_that_did_not_ask_need_no_restart(
     assert_eq!(presented.len(), 3, "leaf, CA of the pod, intermediate; the root is the guest's own");
 }
 
-// covers: D6e
 #[test]
 fn http_2_inside_is_decided_stream_by_stream() {
     let node = Node::with(plan());

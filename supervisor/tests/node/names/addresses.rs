@@ -10,8 +10,6 @@ use serde_json::json;
 use super::dns::{alias, packet, record};
 use super::support::{WILDCARD, came, connect, connect_as, dns_of, echo, ended, get, plan, socks, socks_with};
 
-// covers: D7a
-// covers: D7.18
 #[test]
 fn no_server_is_asked_about_a_name_before_a_rule_allows_it() {
     let node = Node::with(plan());
@@ -34,8 +32,6 @@ fn no_server_is_asked_about_a_name_before_a_rule_allows_it() {
     came(&upstream, 1);
 }
 
-// covers: D7b
-// covers: D7.15
 #[test]
 fn a_name_that_moves_to_a_forbidden_address_is_dialled_only_where_it_was_checked() {
     let node = Node::with(plan());
@@ -59,7 +55,6 @@ fn a_name_that_moves_to_a_forbidden_address_is_dialled_only_where_it_was_checked
     came(&upstream, 1);
 }
 
-// covers: D7.14
 #[test]
 fn one_forbidden_address_among_good_ones_refuses_the_name() {
     let node = Node::with(plan());
@@ -78,7 +73,6 @@ fn one_forbidden_address_among_good_ones_refuses_the_name() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D7.16
 #[test]
 fn an_alias_is_judged_by_the_address_at_its_end() {
     let node = Node::with(plan());
@@ -106,7 +100,6 @@ fn an_alias_is_judged_by_the_address_at_its_end() {
     came(&upstream, 2);
 }
 
-// covers: D7.17
 #[test]
 fn each_dial_asks_about_a_name_without_a_ttl_once_and_about_others_only_when_it_is_over() {
     let node = Node::with(plan());
@@ -126,7 +119,6 @@ fn each_dial_asks_about_a_name_without_a_ttl_once_and_about_others_only_when_it_
     came(&upstream, 11);
 }
 
-// covers: D7d, D17f
 #[test]
 fn a_tunnel_through_names_ends_at_three_labels_a_hundred_bytes_and_the_budget() {
     let node = Node::with(plan().edit_endpoint("x", json!({"limits": {"lookups_per_second": 1}})));
@@ -161,7 +153,6 @@ fn a_tunnel_through_names_ends_at_three_labels_a_hundred_bytes_and_the_budget() 
     assert!(upstream.accepted() >= 3);
 }
 
-// covers: D7g
 #[test]
 fn replicas_that_refuse_are_passed_over_before_the_first_byte() {
     let node = Node::with(plan());
@@ -177,7 +168,6 @@ fn replicas_that_refuse_are_passed_over_before_the_first_byte() {
     came(&upstream, 1);
 }
 
-// covers: D7j
 #[test]
 fn all_replicas_of_a_name_are_called_while_one_answer_is_remembered() {
     let node = Node::with(plan());
@@ -191,7 +181,6 @@ fn all_replicas_of_a_name_are_called_while_one_answer_is_remembered() {
     assert_eq!(dns.count(), 1);
 }
 
-// covers: D7j
 #[test]
 fn without_dns_all_pods_of_a_workload_on_the_node_are_called() {
     let ports = json!({
@@ -215,7 +204,6 @@ fn without_dns_all_pods_of_a_workload_on_the_node_are_called() {
     });
 }
 
-// covers: D7g
 #[test]
 fn a_replica_that_breaks_off_before_tls_stands_is_passed_over_and_one_with_a_wrong_certificate_is_not() {
     let hosts =
@@ -240,7 +228,6 @@ fn a_replica_that_breaks_off_before_tls_stands_is_passed_over_and_one_with_a_wro
     came(&good, 1);
 }
 
-// covers: D7h
 #[test]
 fn an_app_that_dials_addresses_by_itself_is_refused_with_a_hint_in_the_log_and_no_reverse_lookup() {
     let node = Node::with(plan());

@@ -44,9 +44,6 @@ fn unanswered(from: &str, to: &str) -> usize {
     rows.filter(|row| row.len() > 3 && row[1].starts_with(&from) && row[2] == to && row[3] == "02").count()
 }
 
-// covers: D12a
-// covers: D12b
-// covers: D12d, D17g
 #[test]
 fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
     let node = Node::start();
@@ -81,7 +78,6 @@ fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
     });
 }
 
-// covers: D12a
 #[test]
 fn a_host_that_comes_back_is_found_within_seconds() {
     let node = Node::start();
@@ -91,8 +87,6 @@ fn a_host_that_comes_back_is_found_within_seconds() {
     came(&upstream, 1);
 }
 
-// covers: D12b
-// covers: D12d
 #[test]
 fn a_host_that_never_ends_its_handshake_fails_in_time_and_holds_up_nobody_else() {
     let node = Node::start();
@@ -111,8 +105,6 @@ fn a_host_that_never_ends_its_handshake_fails_in_time_and_holds_up_nobody_else()
     assert!(before.elapsed() < Duration::from_secs(25), "{:?}", before.elapsed());
 }
 
-// covers: D7f
-// covers: D12b
 #[test]
 fn an_address_that_says_nothing_does_not_hold_up_the_next_one() {
     let hosts = vec![("two.dns.test".to_owned(), "NET.82, NET.80".to_owned())];
@@ -126,7 +118,6 @@ fn an_address_that_says_nothing_does_not_hold_up_the_next_one() {
     until("the other attempt is given up", || unanswered(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0);
 }
 
-// covers: D8a
 #[test]
 fn every_dial_comes_from_the_callers_own_address() {
     let node = Node::with(Plan { rules: format!("{}{WILDCARD}", nova_harness::RULES), ..plan() });
@@ -143,7 +134,6 @@ fn every_dial_comes_from_the_callers_own_address() {
     assert_eq!(*plain.peers.lock().expect("no panic"), [node.ip(11), node.ip(31)]);
 }
 
-// covers: D12c
 #[test]
 fn one_destination_cannot_use_up_the_connections_of_an_endpoint() {
     let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})));

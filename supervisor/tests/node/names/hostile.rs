@@ -51,33 +51,28 @@ fn fails(why: &str, answer: impl Fn(&Asked, &str) -> Vec<Vec<u8>> + Send + Sync 
     outcome
 }
 
-// covers: D7c
 #[test]
 fn a_name_that_does_not_exist_is_asked_about_once() {
     let outcome = fails("dns_no_name", |asked, _| asked.refused(ResponseCode::NXDomain));
     assert_eq!(outcome.dns.count(), 1);
 }
 
-// covers: D7c
 #[test]
 fn a_name_without_addresses_is_asked_about_once() {
     assert_eq!(fails("dns_no_address", |asked, _| packet(&asked.with(Vec::new()))).dns.count(), 1);
 }
 
-// covers: D7c
 #[test]
 fn a_server_that_fails_or_will_not_is_told_apart_from_a_missing_name() {
     fails("dns_server_failed", |asked, _| asked.refused(ResponseCode::ServFail));
     fails("dns_server_failed", |asked, _| asked.refused(ResponseCode::Refused));
 }
 
-// covers: D7c
 #[test]
 fn a_server_that_says_nothing_is_a_reason_and_no_hang() {
     fails("dns_timeout", |_, _| Vec::new());
 }
 
-// covers: D7c
 #[test]
 fn a_server_that_is_not_there_is_a_reason_and_no_hang() {
     let node = Node::with(Plan { resolver: SHORT, ..plan() });
@@ -88,14 +83,12 @@ fn a_server_that_is_not_there_is_a_reason_and_no_hang() {
     assert!(is(&line, &[("reason", "resolve_failed")]) && line["detail"] != "dns_no_name", "{line}");
 }
 
-// covers: D7c
 #[test]
 fn a_slow_answer_is_waited_for() {
     let outcome = dial(|asked, home| late(Duration::from_millis(700), asked.addresses(60, &[home])));
     assert_eq!((outcome.status, outcome.dialled), (200, 1));
 }
 
-// covers: D7c
 #[test]
 fn a_truncated_answer_is_asked_for_again_over_tcp() {
     let outcome = dial(|asked, home| {
@@ -110,7 +103,6 @@ fn a_truncated_answer_is_asked_for_again_over_tcp() {
     assert_eq!(outcome.dns.asked().iter().map(|asked| asked.tcp).collect::<Vec<_>>(), [false, true]);
 }
 
-// covers: D7c
 #[test]
 fn an_answer_that_is_truncated_over_tcp_too_is_no_answer() {
     fails("dns_bad_answer", |asked, home| {
@@ -120,7 +112,6 @@ fn an_answer_that_is_truncated_over_tcp_too_is_no_answer() {
     });
 }
 
-// covers: D7c
 #[test]
 fn a_server_that_says_nothing_over_tcp_is_a_reason_and_no_hang() {
     fails("dns_timeout", |asked, _| {
@@ -130,7 +121,6 @@ fn a_server_that_says_nothing_over_tcp_is_a_reason_and_no_hang() {
     });
 }
 
-// covers: D7c, D7i
 #[test]
 fn a_second_server_answers_for_one_that_says_nothing_or_is_not_there() {
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"20s\"";
@@ -144,7 +134,6 @@ fn a_second_server_answers_for_one_that_says_nothing_or_is_not_there() {
     came(&upstream, 2);
 }
 
-// covers: D7i
 #[test]
 fn a_second_server_is_asked_when_the_first_one_fails_and_not_when_it_answers() {
     // With so much time the second one is not asked because the machine is slow.
@@ -171,7 +160,6 @@ fn a_second_server_is_asked_when_the_first_one_fails_and_not_when_it_answers() {
     came(&upstream, 3);
 }
 
-// covers: D7c
 #[test]
 fn an_oversized_answer_is_checked_whole_and_dialled_in_part() {
     // 2,000 addresses, over TCP: more than one message over UDP can carry.
@@ -194,7 +182,6 @@ fn an_oversized_answer_is_checked_whole_and_dialled_in_part() {
     node.audited_once(|line| is(line, &[("reason", "address_forbidden"), ("detail", "link_local")]));
 }
 
-// covers: D7c
 #[test]
 fn names_that_stand_for_each_other_lead_nowhere() {
     let outcome = fails("dns_no_address", |asked, _| {
@@ -208,7 +195,6 @@ fn names_that_stand_for_each_other_lead_nowhere() {
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
 }
 
-// covers: D7c
 #[test]
 fn a_chain_of_aliases_without_end_ends() {
     let outcome = fails("dns_no_address", |asked, _| {
@@ -218,7 +204,6 @@ fn a_chain_of_aliases_without_end_ends() {
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
 }
 
-// covers: D7c
 #[test]
 fn an_answer_with_a_wrong_id_is_not_believed_and_a_right_one_behind_it_is() {
     let forged = |asked: &Asked| {
@@ -231,7 +216,6 @@ fn an_answer_with_a_wrong_id_is_not_believed_and_a_right_one_behind_it_is() {
     fails("dns_timeout", move |asked, _| forged(asked));
 }
 
-// covers: D7c
 #[test]
 fn an_answer_to_another_question_is_not_believed() {
     fails("dns_timeout", |asked, _| {
@@ -241,7 +225,6 @@ fn an_answer_to_another_question_is_not_believed() {
     });
 }
 
-// covers: D7c
 #[test]
 fn bytes_that_are_no_message_are_a_reason_and_no_hang() {
     for bytes in [&b"\0\0"[..], &[0xff; 600]] {

@@ -10,7 +10,6 @@ fn plain(node: &Node) -> Upstream {
     Upstream::http(&format!("{}:8080", node.ip(80)))
 }
 
-// covers: D7.35
 #[test]
 fn two_hosts_are_malformed_on_every_way_out() {
     let node = Node::with(plan());
@@ -33,7 +32,6 @@ fn two_hosts_are_malformed_on_every_way_out() {
     assert_eq!(upstream.seen().len(), 0);
 }
 
-// covers: D7.38
 #[test]
 fn a_port_has_one_spelling_and_a_rule_of_its_own() {
     let node = Node::with(plan());
@@ -53,7 +51,6 @@ fn a_port_has_one_spelling_and_a_rule_of_its_own() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-// covers: D7.39
 #[test]
 fn a_connect_with_a_body_opens_no_tunnel_that_starts_somewhere_within_it() {
     let node = Node::with(plan());
@@ -72,7 +69,6 @@ fn a_connect_with_a_body_opens_no_tunnel_that_starts_somewhere_within_it() {
     node.audited(3, |line| ended(line) && is(line, &[("reason", "malformed")]));
 }
 
-// covers: D7.40
 #[test]
 fn socks_is_version_5_connect_without_a_method_and_nothing_else() {
     let node = Node::with(plan());
@@ -107,7 +103,6 @@ fn socks_is_version_5_connect_without_a_method_and_nothing_else() {
     came(&upstream, 1);
 }
 
-// covers: D7.34
 #[test]
 fn authority_and_host_of_a_request_must_be_one_inside_a_tunnel_too() {
     let node = Node::with(plan());

@@ -12,8 +12,6 @@ use serde_json::json;
 
 use super::support::{came, connect, dns_of, echo, ended, get, plan};
 
-// covers: D7.12
-// covers: D7.13
 #[test]
 fn no_port_of_the_machine_itself_is_reached_by_any_rule_but_that_of_a_workload() {
     if !inside_with_loopback(&no_port_of_the_machine_itself_is_reached_by_any_rule_but_that_of_a_workload) {
@@ -50,7 +48,6 @@ fn no_port_of_the_machine_itself_is_reached_by_any_rule_but_that_of_a_workload()
     }
 }
 
-// covers: D7c, D7.12
 #[test]
 fn the_kernel_is_asked_only_about_the_addresses_of_a_name_that_are_dialled() {
     if !inside_with_loopback(&the_kernel_is_asked_only_about_the_addresses_of_a_name_that_are_dialled) {
@@ -89,8 +86,6 @@ pub(crate) fn dual(hosts: &[(&str, &str)], more: &str) -> Node {
     Node::with(Plan { rules, sections, lab: false, hosts, ..plan })
 }
 
-// covers: D7f
-// covers: D8a
 #[test]
 fn a_workload_with_both_families_dials_each_from_its_own_address_and_ipv6_first() {
     if !inside_with_loopback(&a_workload_with_both_families_dials_each_from_its_own_address_and_ipv6_first) {
@@ -138,7 +133,6 @@ fn a_workload_with_both_families_dials_each_from_its_own_address_and_ipv6_first(
     came(&v4, 5);
 }
 
-// covers: D7f
 #[test]
 fn a_family_whose_answer_was_late_is_asked_for_again_soon() {
     if !inside_with_loopback(&a_family_whose_answer_was_late_is_asked_for_again_soon) {
@@ -160,8 +154,6 @@ fn a_family_whose_answer_was_late_is_asked_for_again_soon() {
     came(&v4, 1);
 }
 
-// covers: D7f
-// covers: D7.12
 #[test]
 fn a_workload_with_both_families_is_called_at_either_and_by_its_name_only() {
     if !inside_with_loopback(&a_workload_with_both_families_is_called_at_either_and_by_its_name_only) {

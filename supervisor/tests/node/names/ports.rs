@@ -20,7 +20,6 @@ const DESTINATIONS: usize = 10;
 /// Of the supervisor's limit a quarter is what one of three endpoints may carry; the test itself holds one each.
 const FILES: usize = 5_000;
 
-// covers: D8b
 #[test]
 fn when_the_ports_to_a_destination_are_used_up_that_is_the_reason_and_others_go_on() {
     if !inside_with_loopback(&when_the_ports_to_a_destination_are_used_up_that_is_the_reason_and_others_go_on) {
@@ -63,7 +62,6 @@ fn ports_in_use(from: &str) -> Vec<String> {
     rows.filter(|row| row[3] == "01").filter_map(|row| row[1].strip_prefix(&local).map(str::to_owned)).collect()
 }
 
-// covers: D8b
 #[test]
 fn more_connections_than_ports_of_one_address_to_ten_destinations_all_connect() {
     if !inside_with(

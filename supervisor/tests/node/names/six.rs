@@ -34,7 +34,6 @@ fn socks_six(node: &Node, address: &str) -> Option<u8> {
     socks_with(node, &[&[5, 1, 0, 4][..], &octets(address), &8080_u16.to_be_bytes()].concat())
 }
 
-// covers: D7.6, D7.7, D7.8, D7.9, D7.10, D7.11
 #[test]
 fn an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_out_or_resolved() {
     if !inside_with_loopback(
@@ -63,7 +62,6 @@ fn an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_ou
     node.audited(3 * HIDING.len(), |line| ended(line) && is(line, &[("reason", "no_grant")]));
 }
 
-// covers: D7.22, D7f
 #[test]
 fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling() {
     if !inside_with_loopback(&a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling) {
@@ -107,7 +105,6 @@ fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_ever
     assert!(v4.peers.lock().expect("no panic").iter().all(|peer| *peer == node.ip(11)));
 }
 
-// covers: D7f
 #[test]
 fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other() {
     if !inside_with_loopback(&a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other) {
@@ -135,7 +132,6 @@ fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other()
     came(&v6, 2);
 }
 
-// covers: D7f
 #[test]
 fn an_ipv6_address_is_no_destination_of_a_workload_without_one() {
     let rules =

@@ -43,26 +43,22 @@ fn the_same(want: &str, names: &[&str]) {
     came(&upstream, 2 * names.len());
 }
 
-// covers: D7.19
 #[test]
 fn a_trailing_dot_changes_nothing_and_two_are_malformed() {
     the_same("a.dns.test", &["a.dns.test", "a.dns.test."]);
     malformed(&["a.dns.test..", "."]);
 }
 
-// covers: D7.20
 #[test]
 fn letter_case_changes_nothing() {
     the_same("a.dns.test", &["A.DNS.TEST", "a.Dns.tesT."]);
 }
 
-// covers: D7.21
 #[test]
 fn brackets_round_a_name_are_malformed() {
     malformed(&["[a.dns.test]", "[127.0.0.1]", "[]", "[a.dns.test", "a.dns.test]"]);
 }
 
-// covers: D7.22
 #[test]
 fn an_ipv6_address_is_an_address_in_any_spelling_and_a_zone_is_malformed() {
     denied(&["[::1]", "[0:0:0:0:0:0:0:1]", "[::ffff:169.254.169.254]", "[::ffff:a9fe:a9fe]", "[64:ff9b::a9fe:a9fe]"]);
@@ -79,7 +75,6 @@ fn an_ipv6_address_is_an_address_in_any_spelling_and_a_zone_is_malformed() {
     });
 }
 
-// covers: D7.23
 #[test]
 fn numbers_that_some_libraries_read_as_addresses_are_malformed() {
     malformed(&[
@@ -94,7 +89,6 @@ fn numbers_that_some_libraries_read_as_addresses_are_malformed() {
     ]);
 }
 
-// covers: D7.24
 #[test]
 fn user_information_is_malformed_and_not_written_down() {
     malformed(&["a@a.dns.test", "user:secret@a.dns.test", "a.dns.test@evil.test"]);
@@ -103,7 +97,6 @@ fn user_information_is_malformed_and_not_written_down() {
     assert!(!node.audit().iter().any(|line| line.to_string().contains("secret")));
 }
 
-// covers: D7.25
 #[test]
 fn punycode_and_underscores_pass_as_they_are_and_raw_unicode_is_malformed() {
     the_same("xn--bcher-kva.dns.test", &["xn--bcher-kva.dns.test", "XN--Bcher-KVA.dns.test"]);
@@ -111,7 +104,6 @@ fn punycode_and_underscores_pass_as_they_are_and_raw_unicode_is_malformed() {
     malformed(&["b\u{fc}cher.dns.test", "\u{430}.dns.test"]);
 }
 
-// covers: D7.26
 #[test]
 fn empty_labels_and_names_that_are_too_long_are_malformed() {
     let (label, name) = (format!("{}.dns.test", "x".repeat(64)), format!("{}abcdef.dns.test", "abcdefg.".repeat(30)));
@@ -122,7 +114,6 @@ fn empty_labels_and_names_that_are_too_long_are_malformed() {
     assert_eq!(socks(&node, "x".repeat(255).as_bytes(), 8080), Some(1));
 }
 
-// covers: D7.27
 #[test]
 fn characters_that_end_an_authority_for_some_parsers_are_malformed() {
     let node = Node::with(plan());
@@ -142,19 +133,16 @@ fn characters_that_end_an_authority_for_some_parsers_are_malformed() {
     assert_eq!(dns.names(), [""; 0]);
 }
 
-// covers: D7.28
 #[test]
 fn names_of_metadata_services_are_never_looked_up() {
     denied(&["metadata.google.internal", "METADATA.google.internal.", "metadata", "instance-data", "metadata.goog"]);
 }
 
-// covers: D7.29
 #[test]
 fn localhost_and_names_that_nobody_gave_are_never_looked_up() {
     denied(&["localhost", "LOCALHOST.", "a.localhost", "ip6-localhost", "x", "service-a", "v.sock"]);
 }
 
-// covers: D7.30
 #[test]
 fn fullwidth_digits_and_dots_are_malformed() {
     malformed(&["\u{ff11}\u{ff12}\u{ff17}.0.0.1", "a\u{3002}dns.test", "a\u{ff0e}dns.test", "\u{ff41}.dns.test"]);

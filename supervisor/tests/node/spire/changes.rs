@@ -6,7 +6,6 @@ use serde_json::json;
 
 use super::support::{DOMAIN, LONG, ask, call, call_from, connect, plan, stand, wait_cut};
 
-// covers: E2b
 #[test]
 fn a_deleted_entry_ends_one_workload_and_no_other() {
     let Some((spire, node)) = stand(LONG) else { return };
@@ -31,7 +30,6 @@ fn a_deleted_entry_ends_one_workload_and_no_other() {
     assert_eq!(ask(&mut neighbour).expect("still the same connection"), 200);
 }
 
-// covers: E2c, E6a
 #[test]
 fn a_federated_domain_comes_and_goes() {
     let Some(partner) = Spire::server("partner.test") else { return };
@@ -63,7 +61,6 @@ fn a_federated_domain_comes_and_goes() {
     assert!(is(&line, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]), "{line}");
 }
 
-// covers: E1e
 #[test]
 fn a_caller_with_a_jwt_svid_is_known_by_the_keys_that_the_agent_sends() {
     let Some(spire) = Spire::start(DOMAIN) else { return };

@@ -10,7 +10,6 @@ use super::support::{LONG, SHORT, ask, call, connect, stand};
 /// Whoever found nobody there pauses longer each time: SPIRE's agent and the supervisor.
 const AGAIN: Duration = Duration::from_secs(90);
 
-// covers: E2d
 #[test]
 fn an_agent_that_restarts_drops_no_connection() {
     let Some((mut spire, node)) = stand(LONG) else { return };
@@ -30,7 +29,6 @@ fn an_agent_that_restarts_drops_no_connection() {
     assert_eq!(ask(&mut open).expect("the connection stays"), 200);
 }
 
-// covers: E2e
 #[test]
 fn a_server_that_is_away_longer_than_a_rotation() {
     let Some((mut spire, node)) = stand(SHORT) else { return };

@@ -34,7 +34,6 @@ struct Load<'a> {
     is_over: AtomicBool,
 }
 
-// covers: E2a
 #[test]
 fn rotation_under_load_loses_nothing() {
     let Some((spire, node)) = stand(SHORT) else { return };

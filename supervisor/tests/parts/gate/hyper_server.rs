@@ -204,7 +204,6 @@ async fn a_client_that_goes_away_while_a_connect_waits_is_noticed() {
     assert_eq!(timeout(LONG, io.read(&mut buffer)).await.expect("noticed").expect("an end"), 0);
 }
 
-// covers: L5f
 #[tokio::test(start_paused = true)]
 async fn a_client_that_ends_its_side_gets_its_answers_however_slowly_it_reads() {
     for requests in [1, 2] {
@@ -218,7 +217,6 @@ async fn a_client_that_ends_its_side_gets_its_answers_however_slowly_it_reads() 
     }
 }
 
-// covers: L5f
 #[tokio::test(start_paused = true)]
 async fn a_client_that_has_ended_its_side_is_given_up_when_its_answer_does_not_come() {
     let mut server = Server::start(Limits::default());

@@ -64,7 +64,6 @@ impl Cids {
 mod tests {
     use super::*;
 
-    // covers: F11b
     #[test]
     fn no_two_guests_have_one_cid_and_none_is_given_again_at_once() {
         let cids = Cids::default();
@@ -82,7 +81,6 @@ mod tests {
         assert_eq!(seen.len(), 200);
     }
 
-    // covers: F11b
     #[test]
     fn the_highest_cid_is_followed_by_the_lowest_that_is_free() {
         let cids = Cids::default();

@@ -63,7 +63,6 @@ impl FromStr for IdRange {
 mod tests {
     use super::*;
 
-    // covers: F10b
     #[test]
     fn a_range_of_users_never_has_root() {
         assert_eq!("5-7".parse::<IdRange>(), Ok(IdRange { first: 5, last: 7 }));

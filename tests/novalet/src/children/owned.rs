@@ -176,7 +176,6 @@ mod tests {
         (child, process)
     }
 
-    // covers: F10a
     #[tokio::test]
     async fn what_another_agent_has_started_is_stopped_and_its_end_is_noticed() {
         let (mut child, process) = sleeper();

@@ -63,7 +63,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10a
     #[test]
     fn a_process_is_known_by_its_start_and_not_by_its_id_alone() {
         // It ends with this test, however that ends.

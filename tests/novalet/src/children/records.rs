@@ -114,7 +114,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10a
     #[test]
     fn the_next_agent_reads_what_was_written_and_nobody_else_can() {
         let folder = tempfile::tempdir().expect("a folder");

@@ -102,7 +102,6 @@ mod tests {
 
     const RANGE: IdRange = IdRange { first: 10, last: 12 };
 
-    // covers: F10b
     #[tokio::test]
     async fn each_pod_has_a_user_of_its_own_and_one_that_was_given_back_is_used_again_last() {
         let users = Users::new(Some(RANGE), "/bin/true".into());
@@ -116,7 +115,6 @@ mod tests {
         assert!(users.keep("b", Some(11)) && !users.keep("x", Some(13)) && !users.keep("x", None));
     }
 
-    // covers: F10x
     #[tokio::test]
     async fn a_user_whose_processes_do_not_end_is_nobodys() {
         let users = Users::new(Some(RANGE), "/bin/false".into());
@@ -126,7 +124,6 @@ mod tests {
         }
     }
 
-    // covers: F10b
     #[tokio::test]
     async fn without_a_range_vmms_run_as_the_agent() {
         let users = Users::new(None, "/bin/false".into());

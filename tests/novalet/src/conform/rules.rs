@@ -233,7 +233,6 @@ pub struct Verdict {
 mod tests {
     use super::*;
 
-    // covers: F10p
     #[test]
     fn every_rule_stands_in_the_page_for_node_agents() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");

@@ -103,7 +103,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10p
     #[test]
     fn an_app_on_the_node_needs_no_token_and_no_targets() {
         let mut endpoint = Endpoint {

@@ -176,7 +176,6 @@ mod tests {
         placements.iter().map(Placement::pod_uid).collect()
     }
 
-    // covers: F10m
     #[test]
     fn a_stream_begins_with_a_snapshot_and_its_revisions_grow() {
         let mut assigned = Assigned::default();
@@ -194,7 +193,6 @@ mod tests {
         assert_eq!(uids(&assigned.sort(&ABLE).0), ["c"]);
     }
 
-    // covers: F10o
     #[test]
     fn a_pod_that_needs_what_the_node_lacks_is_not_placed_and_one_that_runs_stays() {
         let mut assigned = Assigned::default();
@@ -208,7 +206,6 @@ mod tests {
         assert_eq!(uids(&assigned.sort(&ABLE).0), ["a", "b"], "it is back");
     }
 
-    // covers: F10o
     #[test]
     fn nobody_runs_without_the_supervisor_or_the_profile_that_it_asks_for() {
         let mut assigned = Assigned::default();
@@ -226,7 +223,6 @@ mod tests {
         assert_eq!(uids(&placed), ["a", "b"]);
     }
 
-    // covers: F10m
     #[test]
     fn a_mistake_in_an_assignment_leaves_the_pod_as_it_was() {
         let mut assigned = Assigned::default();

@@ -190,7 +190,6 @@ mod tests {
         (report.state(), report.reason)
     }
 
-    // covers: F10n
     #[test]
     fn a_pod_runs_for_the_controller_only_when_a_supervisor_serves_it() {
         for (phase, state) in [
@@ -208,7 +207,6 @@ mod tests {
         assert_eq!(report(&new, &[], false).state(), PodState::Creating, "it has never started");
     }
 
-    // covers: F10n
     #[test]
     fn what_supervisors_say_gives_the_reason_of_a_failure() {
         for (phase, reason, at_once, late) in [
@@ -230,7 +228,6 @@ mod tests {
         assert_eq!(seen(Phase::Pending, &other_slot, true), (PodState::Creating, String::new()));
     }
 
-    // covers: F10n
     #[test]
     fn a_pod_that_runs_stays_running_and_says_what_is_wrong() {
         let unwell = slot(0, true, Said::Unhealthy, "upstream_timeout");
@@ -244,7 +241,6 @@ mod tests {
         assert_eq!(seen(Phase::Running, &away, false), (PodState::Running, "supervisor_unavailable".to_owned()));
     }
 
-    // covers: F10n
     #[test]
     fn the_controller_hears_of_each_change_once_and_of_the_end() {
         let mut told = Told::default();
@@ -258,7 +254,6 @@ mod tests {
         assert!(told.changes(Vec::new()).is_empty());
     }
 
-    // covers: F10n
     #[test]
     fn a_pod_is_late_when_one_generation_of_it_has_not_served_in_time() {
         let (mut told, start, longest) = (Told::default(), Instant::now(), Duration::from_secs(10));

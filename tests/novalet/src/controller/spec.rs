@@ -237,7 +237,6 @@ mod tests {
         mistaken.remove(0).mistakes
     }
 
-    // covers: F10m
     #[test]
     fn a_placed_pod_is_the_same_as_one_of_a_file() {
         let mut sent = pod("a", "10.64.3.21");
@@ -252,7 +251,6 @@ mod tests {
         assert_eq!(good, load::parse("p.yaml", file, None).expect("good"));
     }
 
-    // covers: F10m
     #[test]
     fn every_mistake_of_a_spec_is_named_with_its_field_and_remedy() {
         let all = mistakes(|spec| {
@@ -269,7 +267,6 @@ mod tests {
         assert!(twice.starts_with("ports[1]: port 443 is there twice"), "{twice}");
     }
 
-    // covers: F10m
     #[test]
     fn a_secret_in_the_environment_is_refused_and_said_by_name_only() {
         let text = mistakes(|spec| drop(spec.env.insert("DB_PASSWORD".into(), "hunter2".into())));
@@ -280,7 +277,6 @@ mod tests {
         assert!(!format!("{wrong:?}").contains("hunter2"), "it could get into a log");
     }
 
-    // covers: F10m
     #[test]
     fn of_two_pods_with_one_address_the_first_stays() {
         let (good, mistaken) =
@@ -290,7 +286,6 @@ mod tests {
         assert!(mistaken[0].pod_uid == "b" && mistaken[0].mistakes.contains("already used by a"), "{mistaken:?}");
     }
 
-    // covers: F10m
     #[test]
     fn a_trust_domain_that_is_none_is_a_mistake_of_every_pod() {
         let (good, mistaken) = check("not a domain", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.22")]);
@@ -298,7 +293,6 @@ mod tests {
         assert!(mistaken.len() == 2 && mistaken[1].mistakes.contains("trust_domain"), "{mistaken:?}");
     }
 
-    // covers: UDS-U12, UDS-N7
     #[test]
     fn a_container_is_called_on_the_socket_that_its_spec_or_a_policy_names() {
         let mut sent = pod("a", "10.64.3.21");
@@ -326,7 +320,6 @@ mod tests {
         assert_eq!(asked(&sent), Some((String::new(), "uds/app.sock".to_owned())));
     }
 
-    // covers: UDS-N5
     #[test]
     fn a_virtual_machine_that_asks_for_a_socket_of_the_node_is_told_what_to_do() {
         let text = mistakes(|spec| spec.uds_socket = "uds/app.sock".into());

@@ -63,7 +63,6 @@ impl FromStr for Instance {
 mod tests {
     use super::*;
 
-    // covers: E7b
     #[test]
     fn an_instance_is_a_workload_a_user_a_group_and_a_socket() {
         let instance: Instance = "service-a=1002:1003:/run/a:b.sock".parse().expect("an instance");
@@ -76,7 +75,6 @@ mod tests {
         }
     }
 
-    // covers: E7b
     #[test]
     fn no_two_supervisors_have_the_same_user_or_group() {
         let check = |ids: &[&str]| {

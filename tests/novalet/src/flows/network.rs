@@ -118,7 +118,6 @@ impl Flows {
 mod tests {
     use super::*;
 
-    // covers: F9e
     #[tokio::test]
     async fn a_network_that_could_not_be_removed_is_not_given_to_the_next_workload() {
         let (flows, network) = (super::super::tests::flows(), OwnNetwork(Ipv4Addr::new(10, 64, 99, 130)));
@@ -128,7 +127,6 @@ mod tests {
         assert!(flows.open_network(network, 0).await.is_err() && flows.closing().contains(&network));
     }
 
-    // covers: F9e
     #[test]
     fn the_next_agent_knows_a_network_by_its_name_and_touches_no_other() {
         let network = OwnNetwork(Ipv4Addr::new(10, 64, 99, 130));

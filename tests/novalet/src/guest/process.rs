@@ -135,7 +135,6 @@ fn has_uids(map: &str) -> bool {
 mod tests {
     use super::*;
 
-    // covers: A3
     #[test]
     fn relay_and_app_have_users_of_their_own_only_where_those_exist() {
         assert!(!has_uids("         0       1000          1\n"));

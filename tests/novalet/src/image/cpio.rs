@@ -126,7 +126,6 @@ mod tests {
         bytes
     }
 
-    // covers: A3
     #[test]
     fn an_archive_is_a_multiple_of_four_and_always_the_same_bytes() {
         let bytes = archive();
@@ -134,7 +133,6 @@ mod tests {
         assert_eq!(bytes, archive());
     }
 
-    // covers: A3
     #[test]
     fn busybox_lists_what_was_written_with_the_folders_above_it() {
         let mut child = Command::new("busybox")

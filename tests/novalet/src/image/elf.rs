@@ -39,7 +39,6 @@ fn has_interpreter(file: &[u8]) -> Option<bool> {
 mod tests {
     use super::*;
 
-    // covers: A3
     #[test]
     fn a_test_program_is_dynamic_and_so_is_what_is_no_program() {
         assert!(is_dynamic(&std::fs::read("/proc/self/exe").expect("our own program")));
@@ -47,7 +46,6 @@ mod tests {
         assert!(is_dynamic(b"\x7fELF\x02\x01"));
     }
 
-    // covers: A3
     #[test]
     fn libraries_come_with_the_loader_and_without_the_vdso() {
         let ldd = "\tlinux-vdso.so.1 (0x7f)\n\tlibz.so.1 => /lib/x86_64-linux-gnu/libz.so.1 (0x7f)\n\t/lib64/ld-linux-x86-64.so.2 (0x7f)\n";

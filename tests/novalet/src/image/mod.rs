@@ -286,7 +286,6 @@ mod tests {
         }
     }
 
-    // covers: A3
     #[test]
     fn a_missing_guest_program_is_named_with_its_remedy() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -295,7 +294,6 @@ mod tests {
         assert!(error.to_string().contains("nova-init is missing: build"), "{error}");
     }
 
-    // covers: A3
     #[test]
     fn a_program_comes_with_the_libraries_that_it_needs() {
         let mut archive = cpio::Archive::default();
@@ -307,7 +305,6 @@ mod tests {
         assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
     }
 
-    // covers: A3
     #[test]
     fn any_file_can_be_added_and_a_library_brings_those_that_it_needs() {
         let mut archive = cpio::Archive::default();
@@ -322,7 +319,6 @@ mod tests {
         assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
     }
 
-    // covers: A3
     #[test]
     fn the_pods_segment_follows_the_base_and_only_its_owner_reads_it() {
         use std::os::unix::fs::MetadataExt;

@@ -104,7 +104,6 @@ fn find(folder: &Path, files: &mut BTreeMap<String, PathBuf>) -> Result<(), Imag
 mod tests {
     use super::*;
 
-    // covers: A3
     #[test]
     fn a_module_that_is_missing_is_named_and_one_that_is_built_in_is_not_missed() {
         let root = tempfile::tempdir().expect("a folder");

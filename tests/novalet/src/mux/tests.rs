@@ -43,7 +43,6 @@ async fn everything(stream: &mut UnixStream) -> Vec<u8> {
     bytes
 }
 
-// covers: A3
 #[tokio::test]
 async fn garbage_and_ports_that_nobody_serves_are_an_end_of_file_without_a_word() {
     let setup = Setup::new().await;
@@ -54,7 +53,6 @@ async fn garbage_and_ports_that_nobody_serves_are_an_end_of_file_without_a_word(
     }
 }
 
-// covers: A3
 #[tokio::test]
 async fn bytes_cross_in_both_directions_right_behind_the_handshake() {
     let setup = Setup::new().await;
@@ -69,7 +67,6 @@ async fn bytes_cross_in_both_directions_right_behind_the_handshake() {
     assert_eq!((&ping, &answer), (b"ping", b"OK 15080\npong"));
 }
 
-// covers: A3
 #[tokio::test]
 async fn half_close_is_lost_from_the_host_side() {
     let setup = Setup::new().await;
@@ -84,7 +81,6 @@ async fn half_close_is_lost_from_the_host_side() {
     assert_eq!(everything(&mut host).await, b"", "the answer is lost");
 }
 
-// covers: A3
 #[tokio::test]
 async fn half_close_is_lost_from_the_guest_side() {
     let setup = Setup::new().await;
@@ -98,7 +94,6 @@ async fn half_close_is_lost_from_the_guest_side() {
     assert_eq!(everything(&mut guest).await, b"");
 }
 
-// covers: A3
 #[tokio::test]
 async fn a_guest_that_dials_while_no_supervisor_listens_gets_an_end_of_file() {
     let setup = Setup::new().await;

@@ -120,13 +120,11 @@ fn limits(limits: &Limits) -> control::Limits {
 mod tests {
     use super::*;
 
-    // covers: F11b
     #[test]
     fn a_guest_that_has_a_cid_is_told_by_that() {
         assert_eq!(wire_backend(&Backend::Vsock { cid: 42 }), WireBackend::VsockCid(42));
     }
 
-    // covers: C9c
     #[test]
     fn every_limit_that_a_file_can_set_reaches_the_supervisor() {
         let mut all = Limits::default();

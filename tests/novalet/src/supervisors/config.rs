@@ -121,7 +121,6 @@ bind = \"10.64.99.2\"
         of_instance(template, &facts).map(|text| text.parse::<Table>().expect("TOML"))
     }
 
-    // covers: F9b
     #[test]
     fn an_instance_has_what_the_template_says_and_nothing_that_another_one_has() {
         let table = made(TEMPLATE).expect("a configuration");
@@ -143,7 +142,6 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
         assert_eq!(table, expected);
     }
 
-    // covers: F9b
     #[test]
     fn a_template_that_is_none_is_told_as_such() {
         assert!(made("[node").is_err());

@@ -71,7 +71,6 @@ mod tests {
 
     const USERS: [u32; 2] = [64_301, 64_302];
 
-    // covers: F10x
     #[test]
     fn what_a_user_had_is_closed_to_whoever_gets_it_next_and_handed_to_the_workloads_next_supervisor() {
         if ours() != 0 {

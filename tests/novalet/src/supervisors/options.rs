@@ -99,7 +99,6 @@ mod tests {
         options: SupervisorOptions,
     }
 
-    // covers: F9a
     #[test]
     fn placements_that_name_no_trust_domain_are_in_that_of_the_supervisors() {
         let dir = tempfile::tempdir().expect("a folder");

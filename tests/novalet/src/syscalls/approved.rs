@@ -46,7 +46,6 @@ file = \"syscalls.jsonl\"
 socket = \"syscalls.sock\"
 ";
 
-    // covers: G4q
     #[test]
     fn profiles_are_kept_until_the_supervisor_has_seen_others() {
         let dir = tempfile::tempdir().expect("a folder");

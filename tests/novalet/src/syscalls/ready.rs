@@ -43,7 +43,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10o
     #[tokio::test]
     async fn only_a_supervisor_that_says_that_it_is_ready_counts() {
         let folder = tempfile::tempdir().expect("a folder");

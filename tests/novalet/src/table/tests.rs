@@ -24,7 +24,6 @@ fn drain(receiver: &mut mpsc::Receiver<EndpointUpdate>) -> Vec<EndpointUpdate> {
     std::iter::from_fn(|| receiver.try_recv().ok()).collect()
 }
 
-// covers: A2
 #[test]
 fn an_answer_about_another_generation_counts_for_nothing() {
     let table = Table::new(1);
@@ -37,7 +36,6 @@ fn an_answer_about_another_generation_counts_for_nothing() {
     assert!(table.any_reached("p", 2, &[Phase::Healthy]));
 }
 
-// covers: A2
 #[test]
 fn a_remove_for_an_old_generation_is_ignored() {
     let table = Table::new(1);
@@ -47,7 +45,6 @@ fn a_remove_for_an_old_generation_is_ignored() {
     assert_eq!(drain(&mut updates).len(), 1, "only the snapshot");
 }
 
-// covers: A2
 #[test]
 fn a_snapshot_comes_first_and_every_delta_has_a_higher_revision() {
     let table = Table::new(7);
@@ -63,7 +60,6 @@ fn a_snapshot_comes_first_and_every_delta_has_a_higher_revision() {
     assert!(seen.iter().all(|update| update.epoch == 7));
 }
 
-// covers: A2
 #[test]
 fn a_pod_is_drained_only_when_every_slot_says_so_also_one_that_is_away() {
     let table = Table::new(1);
@@ -81,7 +77,6 @@ fn a_pod_is_drained_only_when_every_slot_says_so_also_one_that_is_away() {
     assert!(table.is_drained("p", 1));
 }
 
-// covers: A2
 #[test]
 fn whoever_refused_a_change_may_still_serve_and_is_drained_only_when_it_says_so() {
     let table = Table::new(1);
@@ -95,7 +90,6 @@ fn whoever_refused_a_change_may_still_serve_and_is_drained_only_when_it_says_so(
     assert!(table.is_drained("p", 1), "it never took the endpoint");
 }
 
-// covers: F10s
 #[test]
 fn a_slot_that_a_former_agent_had_counts_as_not_drained_until_it_calls_and_says_so() {
     let table = Table::new(1);
@@ -108,7 +102,6 @@ fn a_slot_that_a_former_agent_had_counts_as_not_drained_until_it_calls_and_says_
     assert!(table.is_drained("p", 1));
 }
 
-// covers: F10t
 #[test]
 fn the_slot_of_a_workload_that_is_gone_is_forgotten_with_its_supervisor() {
     let table = Table::new(1);
@@ -123,7 +116,6 @@ fn the_slot_of_a_workload_that_is_gone_is_forgotten_with_its_supervisor() {
     assert!(table.slots().is_empty());
 }
 
-// covers: A2
 #[test]
 fn a_dedicated_workload_is_hidden_from_the_shared_instance() {
     let table = Table::new(1);
@@ -136,7 +128,6 @@ fn a_dedicated_workload_is_hidden_from_the_shared_instance() {
     assert!(matches!(drain(&mut own)[0].op, Some(Op::Remove(_))), "no longer dedicated");
 }
 
-// covers: C9e
 #[test]
 fn whoever_serves_the_same_endpoints_is_told_how_many_they_are() {
     let table = Table::new(1);
@@ -160,7 +151,6 @@ fn whoever_serves_the_same_endpoints_is_told_how_many_they_are() {
     assert_eq!(last(&mut to_a), Some(1));
 }
 
-// covers: A2
 #[test]
 fn a_session_that_does_not_read_is_ended_and_a_second_session_of_a_slot_ends_the_first() {
     let table = Table::new(1);

@@ -10,7 +10,6 @@ fn fall_ill(world: &mut World) {
     }
 }
 
-// covers: F3i
 #[test]
 fn callers_are_left_to_the_other_instance_while_it_alone_serves_them() {
     let mut world = serving(true);
@@ -30,7 +29,6 @@ fn callers_are_left_to_the_other_instance_while_it_alone_serves_them() {
     assert_eq!((world.ports, world.shares.0), (BTreeMap::from([(1, true)]), Some(true)));
 }
 
-// covers: F3i
 #[test]
 fn callers_of_a_guest_that_one_instance_has_lost_come_to_the_other_one() {
     for is_hybrid in [false, true] {
@@ -51,7 +49,6 @@ fn decide(world: &mut World, decides: bool, is_known: bool) {
     world.answer(true);
 }
 
-// covers: F3m
 #[test]
 fn callers_are_left_to_the_other_instance_while_every_call_would_be_refused_here() {
     // Without a bundle nobody knows the workload. A log that cannot be written changes nothing about that.
@@ -121,7 +118,6 @@ impl Both {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: F3i
     #[test]
     fn two_instances_never_leave_callers_to_each_other(turns in prop::collection::vec((0..2_usize, turn()), 0..120)) {
         let mut both = Both { worlds: [serving(true), serving(true)], counts_on: [None; 2] };

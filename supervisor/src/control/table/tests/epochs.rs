@@ -19,7 +19,6 @@ fn restored() -> Table {
     table
 }
 
-// covers: F1e
 #[test]
 fn an_order_that_waits_for_an_address_takes_the_place_of_what_an_earlier_epoch_has_left() {
     // The agent says it again, as when another instance joins, or goes on from there.
@@ -33,7 +32,6 @@ fn an_order_that_waits_for_an_address_takes_the_place_of_what_an_earlier_epoch_h
     }
 }
 
-// covers: F1e
 #[test]
 fn a_pod_that_is_removed_while_its_order_waits_leaves_nothing_of_an_earlier_epoch() {
     let mut table = restored();
@@ -43,7 +41,6 @@ fn a_pod_that_is_removed_while_its_order_waits_leaves_nothing_of_an_earlier_epoc
     assert!(is_drained(&actions[0], "a", 1) && actions[1..] == [Action::Forget(old.pod)], "{actions:?}");
 }
 
-// covers: F1f
 #[test]
 fn a_pod_that_begins_anew_with_the_number_it_had_in_an_earlier_epoch_takes_its_own_place() {
     let (old, mut new) = (a(5, "10.0.0.1"), a(5, "10.0.0.1"));
@@ -63,7 +60,6 @@ fn a_pod_that_begins_anew_with_the_number_it_had_in_an_earlier_epoch_takes_its_o
     }
 }
 
-// covers: F1f
 #[test]
 fn an_agent_that_has_forgotten_that_a_guest_was_ready_ends_nothing() {
     let mut table = table(vec![a(5, "10.0.0.1")]);

@@ -198,7 +198,6 @@ impl Books {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    // covers: F1c, F1d, F1e
     #[test]
     fn no_order_of_updates_starts_a_stale_generation_or_two_owners_or_touches_what_did_not_change(
         acts in prop::collection::vec(act(), 0..50), probe in spec(),

@@ -40,7 +40,6 @@ fn is_same(one: &Option<Arc<PodCa>>, other: &Option<Arc<PodCa>>) -> bool {
     one.as_ref().zip(other.as_ref()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
 }
 
-// covers: D6k
 #[test]
 fn nothing_signs_for_a_guest_that_was_told_nothing() {
     let cell = PodCaCell::default();
@@ -49,7 +48,6 @@ fn nothing_signs_for_a_guest_that_was_told_nothing() {
     assert!(cell.told(SystemTime::now()).pem().is_empty(), "no rule intercepts");
 }
 
-// covers: D6k
 #[test]
 fn a_next_ca_that_the_guest_did_not_confirm_never_signs() {
     let guest = Guest::new();
@@ -62,7 +60,6 @@ fn a_next_ca_that_the_guest_did_not_confirm_never_signs() {
     assert!(guest.cell.may_cover("api.test", guest.start + LIFE));
 }
 
-// covers: D6k
 #[test]
 fn the_old_ca_signs_as_long_as_it_can_and_then_the_confirmed_one() {
     let guest = Guest::new();
@@ -79,7 +76,6 @@ fn the_old_ca_signs_as_long_as_it_can_and_then_the_confirmed_one() {
     assert_eq!(later.cas.len(), 2, "and half of the next one's life is over as well");
 }
 
-// covers: D6k
 #[test]
 fn new_names_get_a_ca_of_their_own_and_the_old_ones_keep_theirs() {
     let guest = Guest::new();
@@ -91,7 +87,6 @@ fn new_names_get_a_ca_of_their_own_and_the_old_ones_keep_theirs() {
     assert!(guest.signer(HOUR, "later.test").is_some());
 }
 
-// covers: D6k
 #[test]
 fn however_often_names_come_there_are_few_cas_and_the_oldest_stays() {
     let guest = Guest::new();
@@ -107,7 +102,6 @@ fn however_often_names_come_there_are_few_cas_and_the_oldest_stays() {
     assert!(hosts.iter().all(|host| guest.signer(HOUR, host).is_some()));
 }
 
-// covers: D6k
 #[test]
 fn programs_that_have_read_a_ca_go_on_when_later_bundles_add_names() {
     let guest = Guest::new();
@@ -122,7 +116,6 @@ fn programs_that_have_read_a_ca_go_on_when_later_bundles_add_names() {
     }
 }
 
-// covers: D6k
 #[test]
 fn a_guest_is_told_of_no_more_than_an_answer_holds() {
     let guest = Guest::new();
@@ -136,7 +129,6 @@ fn a_guest_is_told_of_no_more_than_an_answer_holds() {
     }
 }
 
-// covers: D6k
 #[test]
 fn the_operator_hears_of_an_end_and_of_what_comes_after_it() {
     let guest = Guest::new();
@@ -151,7 +143,6 @@ fn the_operator_hears_of_an_end_and_of_what_comes_after_it() {
     assert_eq!(at(LIFE), None);
 }
 
-// covers: D6k
 #[test]
 fn a_ca_that_was_made_while_the_clock_was_ahead_signs_nothing_when_it_is_right_again() {
     let guest = Guest::new();

@@ -55,7 +55,6 @@ mod tests {
         JwtSvid { token: path.to_owned(), id: Some(id), ..JwtSvid::default() }
     }
 
-    // covers: E1e
     #[test]
     fn a_token_of_somebody_else_is_never_taken_for_the_supervisors() {
         let (workload, supervisor, other) = ("/t/acme/w/orders", "/nova/supervisor", "/host/agent");

@@ -45,7 +45,6 @@ mod tests {
 
     use super::*;
 
-    // covers: F10a
     #[tokio::test]
     async fn what_no_record_names_is_ended_and_what_one_names_goes_on() {
         let folder = tempfile::tempdir().expect("a folder");

@@ -89,7 +89,6 @@ fn in_state(endpoint: &Endpoint, state: State) -> Endpoint {
     Endpoint { state: state as i32, ..endpoint.clone() }
 }
 
-// covers: F10q
 #[test]
 fn an_agent_that_keeps_every_rule_is_told_so_for_each() {
     let mut agent = Agent::new();
@@ -112,7 +111,6 @@ fn an_agent_that_keeps_every_rule_is_told_so_for_each() {
     assert!(agent.checker.is_complete());
 }
 
-// covers: F10q
 #[test]
 fn a_pod_that_becomes_ready_before_anybody_has_reached_it_is_found_out() {
     let mut agent = Agent::new();
@@ -122,7 +120,6 @@ fn a_pod_that_becomes_ready_before_anybody_has_reached_it_is_found_out() {
     assert_eq!(agent.broken(), [Rule::ReadyAfterHealthy]);
 }
 
-// covers: F10q
 #[test]
 fn a_removal_without_a_drain_or_before_its_end_is_found_out() {
     let mut agent = Agent::new();
@@ -137,7 +134,6 @@ fn a_removal_without_a_drain_or_before_its_end_is_found_out() {
     assert_eq!(agent.broken(), [Rule::RemovedWhenDrained]);
 }
 
-// covers: F10q
 #[test]
 fn an_address_that_does_not_rest_is_found_out() {
     let mut agent = Agent::new();
@@ -153,7 +149,6 @@ fn an_address_that_does_not_rest_is_found_out() {
     assert_eq!(agent.broken(), [Rule::AddressRests], "two have it at once");
 }
 
-// covers: F10q
 #[test]
 fn a_restart_with_the_old_generation_or_the_old_token_is_found_out() {
     let mut agent = Agent::new();
@@ -166,7 +161,6 @@ fn a_restart_with_the_old_generation_or_the_old_token_is_found_out() {
     assert_eq!(agent.broken(), [Rule::FreshTokens]);
 }
 
-// covers: F10q
 #[test]
 fn what_changes_within_a_generation_is_found_out() {
     let mut agent = Agent::new();
@@ -179,7 +173,6 @@ fn what_changes_within_a_generation_is_found_out() {
     assert_eq!(agent.broken(), [Rule::FixedInGeneration]);
 }
 
-// covers: F10q
 #[test]
 fn what_is_said_twice_or_out_of_turn_is_found_out() {
     let mut agent = Agent::new();
@@ -200,7 +193,6 @@ fn what_is_said_twice_or_out_of_turn_is_found_out() {
     assert_eq!(agent.broken(), [Rule::SnapshotFirst]);
 }
 
-// covers: F10q
 #[test]
 fn a_restart_because_a_supervisor_went_away_is_found_out() {
     let mut agent = Agent::new();
@@ -211,7 +203,6 @@ fn a_restart_because_a_supervisor_went_away_is_found_out() {
     assert_eq!(agent.broken(), [Rule::UntouchedByReconnect]);
 }
 
-// covers: F10q
 #[test]
 fn a_wrong_count_of_supervisors_counts_only_when_nothing_more_comes() {
     let mut agent = Agent::new();
@@ -224,7 +215,6 @@ fn a_wrong_count_of_supervisors_counts_only_when_nothing_more_comes() {
     assert_eq!(agent.broken(), [Rule::LiveSlots]);
 }
 
-// covers: F10q
 #[test]
 fn an_endpoint_that_a_supervisor_would_refuse_is_found_out_with_its_reasons() {
     let mut agent = Agent::new();

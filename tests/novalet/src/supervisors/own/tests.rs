@@ -34,7 +34,6 @@ fn left<const N: usize>(all: [(&str, u32, u32); N]) -> BTreeMap<String, Supervis
     all.map(|(name, number, user)| (name.to_owned(), record(number, user))).into()
 }
 
-// covers: F9b
 #[tokio::test]
 async fn a_supervisor_that_never_started_keeps_no_user_when_its_pod_is_gone() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -51,7 +50,6 @@ async fn a_supervisor_that_never_started_keeps_no_user_when_its_pod_is_gone() {
     assert!(needs("pod-b", "b").await.contains("--dedicated-config"), "it is free again");
 }
 
-// covers: F10x
 #[tokio::test]
 async fn who_serves_keeps_its_user_when_the_agent_counts_from_another_one() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -63,7 +61,6 @@ async fn who_serves_keeps_its_user_when_the_agent_counts_from_another_one() {
     assert_eq!([502, 504, 600].map(|user| own.is_free(user)), [false, true, false]);
 }
 
-// covers: F10x
 #[tokio::test]
 async fn a_folder_is_taken_from_who_serves_another_workload_and_nothing_else_is() {
     let folder = tempfile::tempdir().expect("a folder");
