@@ -26,6 +26,14 @@ pub mod control {
     #![allow(missing_docs, unreachable_pub, reason = "generated code")]
     #![allow(clippy::all, clippy::allow_attributes_without_reason, reason = "generated code")]
     tonic::include_proto!("nova.supervisor.v1");
+
+    /// HTTP/2 stream receive window for both ends of the control stream, in bytes.
+    pub const STREAM_WINDOW: u32 = 64 * 1024;
+    /// HTTP/2 connection receive window for both ends of the control stream, in bytes.
+    ///
+    /// The h2 crate charges up to 256 bytes per unread small DATA frame against half of this window, and closes the connection
+    /// (`too_many_data_frames`) when that budget is exhausted. With this ratio, stream flow control always stops the sender first.
+    pub const CONNECTION_WINDOW: u32 = STREAM_WINDOW * 512;
 }
 
 /// Generated from `proto/node.proto`: what a node agent (client) is told to run, and what it says became of it.

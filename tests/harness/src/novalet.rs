@@ -129,7 +129,11 @@ impl FakeNovalet {
         let service = SupervisorControlServer::new(Novalet(sender));
         let server = tokio::spawn(async move {
             let incoming = UnixListenerStream::new(listener);
-            let _ended = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
+            let _ended = tonic::transport::Server::builder()
+                .initial_stream_window_size(proto::STREAM_WINDOW)
+                .initial_connection_window_size(proto::CONNECTION_WINDOW)
+                .serve_with_incoming(service, incoming)
+                .await;
         });
         Self { socket, sessions, server, _dir: None }
     }

@@ -47,6 +47,8 @@ async fn connection(stream: UnixStream, server: ControlServer) {
     let served = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(Some(KEEP_ALIVE))
+        .initial_stream_window_size(nova_proto::control::STREAM_WINDOW)
+        .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
