@@ -123,25 +123,23 @@ impl Guest {
 impl Drop for Guest {
     fn drop(&mut self) {
         // On this signal it takes its relay along.
-        let _ = Command::new("kill").arg(self.init.id().to_string()).status();
+        let _ = Command::new("sh").args(["-c", "kill $0"]).arg(self.init.id().to_string()).status();
         let _ = self.init.wait();
     }
 }
 
 /// The folder of nova-init and nova-relay, which `cargo test --workspace` builds beside our own program.
-fn programs() -> Option<PathBuf> {
+fn programs() -> PathBuf {
     let folder = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().expect("a folder").to_owned();
     let is_there = ["nova-init", "nova-relay"].iter().all(|program| folder.join(program).exists());
-    assert!(is_there || std::env::var_os("NOVA_CI").is_none(), "build nova-relay first: cargo build -p nova-relay");
-    is_there.then_some(folder)
+    assert!(is_there, "nova-init or nova-relay is missing: run `cargo test --workspace`");
+    folder
 }
 
 #[tokio::test]
+#[ignore = "userns: needs user namespaces"]
 async fn a_real_guest_serves_by_what_the_agent_pushed_and_tells_the_next_one_so() {
-    let Some(programs) = programs() else {
-        println!("SKIPPED: no nova-init beside this test; cargo build -p nova-relay makes it");
-        return;
-    };
+    let programs = programs();
     let guest = Guest::start(&programs);
     let place = guest.place();
     let config = json!({

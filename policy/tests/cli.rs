@@ -1,14 +1,11 @@
 //! The command line from outside: what operators and other programs rely on.
 
-#![allow(clippy::panic, reason = "a test that cannot go on")]
-
-mod cli_support;
-
 use std::path::Path;
 use std::process::{Command, Output};
 
-use cli_support::{build, code, data, folder, json, run, verify, words};
 use serde_json::Value;
+
+use crate::cli_support::{build, code, data, folder, json, run, verify, words};
 
 #[test]
 fn verify_says_why_with_exit_code_2_and_json() {

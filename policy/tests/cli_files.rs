@@ -1,13 +1,12 @@
 //! What the command line reads and writes: only regular files are read and replaced, and nothing waits for ever.
 
-mod cli_support;
-
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use cli_support::{build, code, folder, run, verify, words};
 use nix::sys::stat::Mode;
+
+use crate::cli_support::{build, code, folder, run, verify, words};
 
 fn pipe(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);

@@ -1,12 +1,11 @@
 //! `nova-policy profile` from a log to a file that nodes take.
 
-mod cli_support;
-
 use std::path::Path;
 use std::process::Output;
 
-use cli_support::{code, json, run, words};
 use serde_json::json;
+
+use crate::cli_support::{code, json, run, words};
 
 const WITH: &str = "--key release.pem --key-id release --owners owners.json --security security.json";
 

@@ -1,15 +1,14 @@
 //! Sockets that the app serves on, and what the host hears when it does not.
 
-mod common;
-
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::process::Command;
 
-use common::{Guest, TOKEN, eventually};
 use nix::unistd::geteuid;
 use nova_proto::hello::{Kind, Status};
+
+use crate::common::{Guest, TOKEN, eventually};
 
 #[test]
 fn a_socket_that_is_closed_to_the_relay_is_told_from_one_on_which_nobody_listens() {
@@ -33,12 +32,9 @@ fn a_socket_that_is_closed_to_the_relay_is_told_from_one_on_which_nobody_listens
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn of_other_groups_the_relay_is_only_in_the_one_of_the_sockets() {
-    if !geteuid().is_root() {
-        assert!(std::env::var_os("NOVA_CI").is_none(), "only root can be another user");
-        println!("SKIPPED: of_other_groups_the_relay_is_only_in_the_one_of_the_sockets: only root can be another user");
-        return;
-    }
+    assert!(geteuid().is_root(), "this test needs root");
     let init = env!("CARGO_BIN_EXE_nova-init");
     let words = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];
     let output = Command::new(init).args(words).output().expect("it runs");

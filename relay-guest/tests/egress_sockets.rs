@@ -1,18 +1,17 @@
 //! The egress sockets: what a connection to each means to the supervisor.
 
-mod common;
-
 use std::io::{IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 
-use common::{FIN, Guest, PATIENCE, TOKEN, can_refuse_descriptors, data, read_exact, read_to_end};
 use nova_proto::hello::Kind;
 use nova_relay::config::EgressSocket;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+
+use crate::common::{FIN, Guest, PATIENCE, TOKEN, data, read_exact, read_to_end};
 
 /// A relay that was handed the proxy's socket and one of a dependency.
 fn guest(framed: bool) -> Guest {
@@ -90,15 +89,13 @@ fn pass_descriptor(over: &UnixStream) -> Result<usize, Errno> {
 }
 
 #[test]
+#[ignore = "kernel: needs Linux 6.16"]
 fn the_app_passes_no_descriptor_to_the_relay_which_would_have_to_close_it() {
     let mut guest = guest(true);
     let _host = guest.host(15001);
     let app = UnixListener::bind(guest.path("app.sock")).expect("bound");
     guest.start();
-    if !can_refuse_descriptors() {
-        return;
-    }
-    assert_eq!(pass_descriptor(&dial(&guest, "egress.sock")), Err(Errno::PERM));
+    assert_eq!(pass_descriptor(&dial(&guest, "egress.sock")), Err(Errno::PERM), "SO_PASSRIGHTS needs Linux 6.16");
     let (status, _supervisor) = guest.dial_target(Kind::Socket, "app.sock", TOKEN);
     assert_eq!(status, 0);
     let (accepted, _) = app.accept().expect("accepted");

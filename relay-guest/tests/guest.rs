@@ -1,9 +1,5 @@
 //! What an app finds in a guest that nova-init made: fixed dependencies, egress sockets, pings. The test is the host.
 
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
-
-mod common;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -12,12 +8,13 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 
-use common::{Host, PATIENCE, free_port};
 use nova_proto::hello::{Hello, Kind};
 use nova_proto::icmp::{Echo, LEN, Message};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tempfile::TempDir;
+
+use crate::common::{Host, PATIENCE, free_port, test_name};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 /// Nobody has it; the test answers for it.
@@ -95,6 +92,7 @@ fn said(output: &Output) -> (String, String) {
 }
 
 #[test]
+#[ignore = "interop: needs bash and user namespaces"]
 fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
     let script = r#"
         for to in db.t.nova:443 other.t.nova:443 mail.t.nova:25; do
@@ -115,6 +113,7 @@ fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
 }
 
 #[test]
+#[ignore = "interop: needs curl and user namespaces"]
 fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
     let script = r#"
         stat -c '%n %a %F' "$DIR/egress" "$DIR/egress"/*; echo "$NOVA_EGRESS_SOCKET"
@@ -142,14 +141,8 @@ fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
     }
 }
 
-/// Whether a guest can have the device of pings here.
-fn has_tun(test: &str) -> bool {
-    let opened = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
-    if let Err(error) = &opened {
-        assert!(std::env::var_os("NOVA_CI").is_none(), "/dev/net/tun: {error}");
-        println!("SKIPPED: {test}: /dev/net/tun: {error}");
-    }
-    opened.is_ok()
+fn require_tun() {
+    fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").expect("this test needs access to /dev/net/tun");
 }
 
 fn pinging(command: &[&str]) -> Guest {
@@ -178,16 +171,14 @@ fn answer_pings(mut host: Host) -> mpsc::Receiver<Echo> {
 }
 
 #[test]
+#[ignore = "root: needs /dev/net/tun"]
 fn an_app_without_privileges_pings_and_gets_its_own_bytes_back() {
     if std::env::var_os(APP).is_some() {
         return play_the_app();
     }
-    let test = "an_app_without_privileges_pings_and_gets_its_own_bytes_back";
-    if !has_tun(test) {
-        return;
-    }
+    require_tun();
     let myself = std::env::current_exe().expect("the test binary").display().to_string();
-    let mut guest = pinging(&[&myself, "--exact", test, "--nocapture"]);
+    let mut guest = pinging(&[&myself, "--exact", &test_name(), "--include-ignored", "--nocapture"]);
     guest.config["env"][APP] = "1".into();
     let told = answer_pings(Host::at(&guest.path("host_15001")));
     let output = guest.run();
@@ -246,17 +237,10 @@ fn receive(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "root: needs /dev/net/tun and ping"]
 fn the_ping_program_of_this_machine_works_in_a_guest() {
-    let test = "the_ping_program_of_this_machine_works_in_a_guest";
-    let installed = Command::new("ping").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
-    if installed.is_err() {
-        assert!(std::env::var_os("NOVA_CI").is_none(), "ping is not installed");
-        println!("SKIPPED: {test}: ping is not installed");
-        return;
-    }
-    if !has_tun(test) {
-        return;
-    }
+    Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
+    require_tun();
     // A copy has no file capabilities, with which no program starts in a guest.
     // All three at once: after its last ping it waits no longer than its interval once it has had an answer.
     let script = "cp \"$(command -v ping)\" \"$DIR\" && exec \"$DIR/ping\" -c 3 -l 3 -i 20 -W 20 -s 1400 198.51.100.7";
@@ -269,6 +253,7 @@ fn the_ping_program_of_this_machine_works_in_a_guest() {
 }
 
 #[test]
+#[ignore = "root: needs /dev/net/tun"]
 fn a_guest_without_tun_devices_says_what_it_needs() {
     let guest = pinging(&["/bin/true"]);
     fs::write(guest.path("guest.json"), guest.config.to_string()).expect("written");

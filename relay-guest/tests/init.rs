@@ -1,7 +1,5 @@
 //! nova-init as a process guest, in a user and network namespace of its own.
 
-mod common;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -10,12 +8,13 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use common::{PATIENCE, TOKEN, eventually, free_port};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpgid, setpgid};
 use nova_proto::hello::{Hello, Kind, Status};
 use nova_proto::link::STOP_PORT;
 use tempfile::TempDir;
+
+use crate::common::{PATIENCE, TOKEN, eventually, free_port, test_name};
 
 /// Set in the copy of a test that is the app of its guest.
 const APP: &str = "NOVA_TEST_APP";
@@ -72,6 +71,7 @@ fn text(path: &Path) -> Option<String> {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_configuration_that_others_can_read_is_refused() {
     let guest = Guest::new("exit 0");
     fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o644)).expect("chmod");
@@ -81,6 +81,7 @@ fn a_configuration_that_others_can_read_is_refused() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_guest_with_another_interface_does_not_start() {
     let guest = Guest::new("touch $DIR/started");
     let output = Command::new("unshare")
@@ -94,6 +95,7 @@ fn a_guest_with_another_interface_does_not_start() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_that_does_not_exist_is_named() {
     let guest = Guest::new("");
     guest.replace("/bin/sh", "/no/such/app");
@@ -103,6 +105,7 @@ fn an_app_that_does_not_exist_is_named() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_app_finds_its_address_its_names_its_proxy_and_no_privileges() {
     let guest = Guest::new(
         "cat /proc/net/fib_trie; cat /proc/self/status; env; cat $DIR/hosts; readlink /proc/self/fd/0; exit 42",
@@ -132,6 +135,7 @@ fn the_app_finds_its_address_its_names_its_proxy_and_no_privileges() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_apps_variables_count_for_no_program_but_the_app() {
     let guest = Guest::new("exit 0");
     guest.replace(r#""env":{"#, r#""env":{"LD_PRELOAD":"/no/such/library","#);
@@ -141,6 +145,7 @@ fn the_apps_variables_count_for_no_program_but_the_app() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_on_the_port_of_a_dependency_is_told_how_to_get_it() {
     let guest = Guest::new("exit 0");
     let is_told = || {
@@ -152,6 +157,7 @@ fn an_app_on_the_port_of_a_dependency_is_told_how_to_get_it() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_app_cannot_look_into_the_relay() {
     // The app has the relay's user here, the worst case; in a microVM it has another one.
     let guest = Guest::new(
@@ -168,12 +174,14 @@ fn the_app_cannot_look_into_the_relay() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_relay_is_ready_before_the_app_starts() {
     let guest = Guest::new("test -S $DIR/guest_15080");
     assert_eq!(guest.run().status.code(), Some(0));
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn without_a_relay_no_app_starts() {
     let guest = Guest::new("touch $DIR/started");
     guest.replace(env!("CARGO_BIN_EXE_nova-relay"), "/bin/false");
@@ -182,6 +190,7 @@ fn without_a_relay_no_app_starts() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_guest_ends_when_its_relay_does() {
     let guest = Guest::new(
         "for pid in $(cat /proc/$PPID/task/$PPID/children); do [ $pid = $$ ] || kill -9 $pid; done; exec sleep 1000",
@@ -192,13 +201,15 @@ fn the_guest_ends_when_its_relay_does() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_that_has_left_its_group_is_killed_as_soon_as_its_relay_has_ended() {
     if std::env::var_os(APP).is_some() {
         leave_the_group_and_end_the_relay();
     }
-    let test = "an_app_that_has_left_its_group_is_killed_as_soon_as_its_relay_has_ended";
+    let test = test_name();
     let myself = std::env::current_exe().expect("the test binary");
-    let guest = Guest::new(&format!("{APP}=1 exec '{}' --exact {test} --nocapture", myself.display()));
+    let guest =
+        Guest::new(&format!("{APP}=1 exec '{}' --exact {test} --include-ignored --nocapture", myself.display()));
     let output = guest.run();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
     assert!(!guest.path("asked").exists(), "it had time to take the relay's place");
@@ -215,6 +226,7 @@ fn leave_the_group_and_end_the_relay() -> ! {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn on_sigterm_the_app_ends_first_and_its_code_is_carried() {
     let guest =
         Guest::new("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
@@ -226,6 +238,7 @@ fn on_sigterm_the_app_ends_first_and_its_code_is_carried() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_nodes_agent_ends_the_app_with_the_token_of_this_boot_and_nobody_without() {
     let guest = Guest::new("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
@@ -250,6 +263,7 @@ fn the_nodes_agent_ends_the_app_with_the_token_of_this_boot_and_nobody_without()
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn nothing_of_the_guest_outlives_it() {
     let guest = Guest::new(
         "setsid sh -c 'echo $$ > $DIR/orphan; exec sleep 1000' & \

@@ -1,16 +1,15 @@
 //! The relay as a process, seen from its host and from its app.
 
-mod common;
-
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-use common::{FIN, Guest, PATIENCE, RST, TOKEN, data, eventually, free_port, read_exact, read_to_end};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_proto::hello::{HEAD_LEN, Hello, Kind};
 use nova_relay::config::Ingress;
+
+use crate::common::{FIN, Guest, PATIENCE, RST, TOKEN, data, eventually, free_port, read_exact, read_to_end};
 
 fn reset(stream: &TcpStream) {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).expect("linger");
@@ -114,17 +113,12 @@ fn a_hello_that_never_ends_is_closed_within_its_deadline() {
 fn without_a_supervisor_the_app_is_reset_at_once() {
     let mut guest = Guest::new(true, |_| ());
     guest.start();
-    // A busy machine may hold up some of them.
-    eventually("a reset comes at once", || {
-        let start = Instant::now();
-        // It may come before we have looked at the connection.
-        let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
-            app.set_read_timeout(Some(PATIENCE))?;
-            app.read(&mut [0; 1])
-        });
-        assert_eq!(read.expect_err("reset").kind(), ErrorKind::ConnectionReset);
-        (start.elapsed() < Duration::from_secs(2)).then_some(())
+    // It may come before we have looked at the connection.
+    let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
+        app.set_read_timeout(Some(PATIENCE))?;
+        app.read(&mut [0; 1])
     });
+    assert_eq!(read.expect_err("reset").kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

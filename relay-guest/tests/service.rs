@@ -1,20 +1,19 @@
 //! nova-init as a service of a guest whose programs somebody else starts: no app, and a configuration that is pushed once.
 
-mod common;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use common::{PATIENCE, eventually, free_port};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_proto::push::{ANSWER_HEAD_LEN, Answer, MAX, encode_head};
 use nova_relay::init::config::GuestConfig;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::common::{PATIENCE, eventually, free_port};
 
 struct Service {
     dir: TempDir,
@@ -106,6 +105,7 @@ fn refusal(answer: Answer) -> String {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_first_configuration_is_served_and_the_second_pusher_learns_that_he_was_not_the_first() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), Answer::Ready);
@@ -116,6 +116,7 @@ fn the_first_configuration_is_served_and_the_second_pusher_learns_that_he_was_no
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_connection_without_a_byte_and_one_that_is_cut_are_no_configuration() {
     let service = Service::start();
     drop(service.dial());
@@ -127,6 +128,7 @@ fn a_connection_without_a_byte_and_one_that_is_cut_are_no_configuration() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_mistake_comes_back_as_text_and_the_next_configuration_may_be_right() {
     let service = Service::start();
     let mut config = service.config();
@@ -145,6 +147,7 @@ fn a_mistake_comes_back_as_text_and_the_next_configuration_may_be_right() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_configuration_that_is_too_long_is_refused_before_it_is_read() {
     let service = Service::start();
     let mut stream = service.dial();
@@ -155,6 +158,7 @@ fn a_configuration_that_is_too_long_is_refused_before_it_is_read() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_service_ends_with_its_relay() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), Answer::Ready);
@@ -166,6 +170,7 @@ fn a_service_ends_with_its_relay() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_service_that_is_told_to_stop_ends_well_and_takes_its_relay_along() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), Answer::Ready);
@@ -177,6 +182,7 @@ fn a_service_that_is_told_to_stop_ends_well_and_takes_its_relay_along() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_relay_that_is_not_ready_in_the_configured_time_is_told_and_ends_the_guest() {
     let service = Service::start();
     let slow = service.path("slow");
@@ -201,6 +207,7 @@ fn the_configuration_of_the_document_is_that_of_a_service() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_token_is_in_no_command_line_and_no_environment() {
     let service = Service::start();
     assert_eq!(service.push(&service.config()), Answer::Ready);

@@ -1,14 +1,13 @@
 //! Streams that other relays cut short, end early or mix up: each case failed in the field somewhere.
 
-mod common;
-
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use common::{FIN, Guest, RST, TOKEN, data, read_exact, read_to_end};
 use nova_proto::hello::Kind;
+
+use crate::common::{FIN, Guest, RST, TOKEN, data, read_exact, read_to_end};
 
 const MEBIBYTE: usize = 1 << 20;
 /// More than the host's socket holds, and less than that, the relay and the relay's socket hold together.

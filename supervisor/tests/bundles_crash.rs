@@ -36,7 +36,12 @@ fn a_kill_between_write_and_rename_leaves_a_good_store() {
     }
     for round in 0..20 {
         let child = std::process::Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "a_kill_between_write_and_rename_leaves_a_good_store", "--nocapture"])
+            .args([
+                "--exact",
+                "a_kill_between_write_and_rename_leaves_a_good_store",
+                "--include-ignored",
+                "--nocapture",
+            ])
             .env("NOVA_TEST_STORE", &node.config.store)
             .env("NOVA_TEST_BUNDLES", node.dir.path())
             .stdout(std::process::Stdio::null())
@@ -136,7 +141,12 @@ const OTHER: [i64; 8] = [
 /// Starts an activation and kills it at its stop number `step`, counted from 0. True: it had ended before.
 fn kill_at(step: usize, dir: &Path) -> bool {
     let mut child = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--exact", "a_kill_at_any_step_of_an_activation_leaves_a_good_bundle", "--nocapture"])
+        .args([
+            "--exact",
+            "a_kill_at_any_step_of_an_activation_leaves_a_good_bundle",
+            "--include-ignored",
+            "--nocapture",
+        ])
         .env("NOVA_TEST_ACTIVATE", dir)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

@@ -13,5 +13,4 @@ pub mod lab;
 pub mod node_vm;
 pub mod ovs;
 pub mod programs;
-pub mod suite;
 pub mod upgrade;

@@ -1,10 +1,8 @@
 //! Reads the sources and fails when they leave the structure of ARCHITECTURE.md.
 
-mod source;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use source::{Source, crate_sources, document, files, manifest, names_after};
+use crate::source::{Source, crate_sources, document, files, manifest, names_after};
 
 /// The rows of the supervisor, lowest first: a module may use its own row and the rows below, never one above.
 const ROWS: [&[&str]; 8] = [

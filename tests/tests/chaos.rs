@@ -1,55 +1,41 @@
 //! A node in trouble: calls in both directions while its parts are killed, cut off, filled up and changed at random. Afterwards callers,
 //! audit logs and upstreams must agree, and nothing may be left.
 //!
-//! The trouble takes a minute. `NOVA_CHAOS_SECONDS=180` makes it longer, and `NOVA_CHAOS_SEED` repeats a run: what is done, in which order
-//! and after which pauses.
-
-use std::process::{Command, ExitCode, Stdio};
+//! `NOVA_CHAOS_SECONDS` sets the duration of the long run, and `NOVA_CHAOS_SEED` replays its sequence of faults.
 
 use anyhow::{Context, bail, ensure};
 use nova_tests::chaos::Report;
-use nova_tests::lab::stage::{GuestKind, Stage};
-use nova_tests::suite::Suite;
 
-const LAB: &str = env!("CARGO_BIN_EXE_nova-lab");
-const SECONDS: &str = "60";
+use crate::scenario::{check_all, lab};
+
 /// Problems of one sort that are printed.
 const SHOWN: usize = 10;
 
-fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    let names = [
-        "in trouble, every request has an outcome at its caller",
-        "after trouble, every connection has exactly one record",
-        "after trouble, upstreams and audit logs agree on what was sent",
-        "after trouble, nothing is left that was not there before",
-    ];
-    if suite.wants(1, &names.map(str::to_owned)) {
-        match play() {
-            Err(error) => suite.result(names[0], Err(error)),
-            Ok(report) => {
-                let Report { seed, requests, answered, kills, outcomes, records, agreement, rest } = report;
-                println!("seed {seed}: {requests} requests, {answered} answered, {kills} kills");
-                for (name, problems) in names.into_iter().zip([outcomes, records, agreement, rest]) {
-                    suite.result(name, none_of(&problems, seed));
-                }
-            }
-        }
-    }
-    suite.finish()
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn fixed_seed() -> anyhow::Result<()> {
+    run("20", Some("1"))
 }
 
-fn play() -> anyhow::Result<Report> {
-    let seconds = std::env::var("NOVA_CHAOS_SECONDS").unwrap_or_else(|_| SECONDS.to_owned());
-    let mut command = Command::new(LAB);
-    command.args(["chaos", "--seconds", &seconds]);
-    command.args(["--stage", &serde_json::to_string(Stage::shared(GuestKind::Process)?)?]);
-    if let Ok(seed) = std::env::var("NOVA_CHAOS_SEED") {
-        command.args(["--seed", &seed]);
-    }
-    let output = command.stderr(Stdio::inherit()).output()?;
+#[test]
+#[ignore = "long: takes minutes"]
+fn random_seed() -> anyhow::Result<()> {
+    let (seconds, seed) = (std::env::var("NOVA_CHAOS_SECONDS"), std::env::var("NOVA_CHAOS_SEED"));
+    run(seconds.as_deref().unwrap_or("180"), seed.as_deref().ok())
+}
+
+fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
+    let output = lab("chaos").args(["--seconds", seconds]).args(seed.map(|seed| format!("--seed={seed}"))).output()?;
     ensure!(output.status.success(), "the run ended with {}", output.status);
-    serde_json::from_slice(&output.stdout).context("the run printed no report")
+    let Report { seed, requests, answered, kills, outcomes, records, agreement, rest } =
+        serde_json::from_slice(&output.stdout).context("the run printed no report")?;
+    println!("seed {seed}: {requests} requests, {answered} responses, {kills} kills");
+    check_all([
+        ("every request has an outcome", none_of(&outcomes, seed)),
+        ("every connection has exactly one audit record", none_of(&records, seed)),
+        ("upstreams and audit logs agree", none_of(&agreement, seed)),
+        ("no resource leaks", none_of(&rest, seed)),
+    ])
 }
 
 fn none_of(problems: &[String], seed: u64) -> anyhow::Result<()> {

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,12 +25,10 @@ use nova_proto::broker::{Question, Refusal, What};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_tests::lab::wait_for;
-use nova_tests::suite::Suite;
 use nova_uds_csi::broker::{Broker, BrokerSocket, serve};
 use nova_uds_csi::carrier::Carrier;
 use tokio::runtime::Runtime;
 
-const CASE: &str = "an app that swaps its socket for links makes nobody call somebody else";
 /// Set for the copy of this program that has mounts of its own: the folder for everything.
 const INSIDE: &str = "NOVA_DEPUTY_FOLDER";
 /// Calls in each leg that must not succeed once; a quarter of them through the broker, which is slower.
@@ -45,27 +43,19 @@ const VICTIMS: [&str; 5] =
     ["the supervisor's operator", "a policy server", "SPIRE's agent", "the app of another pod", "the broker"];
 const BROKER: usize = 4;
 
-fn main() -> ExitCode {
-    if let Some(folder) = std::env::var_os(INSIDE) {
-        return match play(Path::new(&folder)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                println!("{error:#}");
-                ExitCode::FAILURE
-            }
-        };
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
+    if let Some(dir) = std::env::var_os(INSIDE) {
+        return play(Path::new(&dir));
     }
-    let mut suite = Suite::from_env();
-    suite.case(CASE, 1, play_inside);
-    suite.finish()
-}
-
-fn play_inside() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut inside = Command::new("unshare");
-    inside.args(["--user", "--map-root-user", "--mount"]).arg(std::env::current_exe()?).env(INSIDE, folder.path());
-    let status = inside.status().context("unshare")?;
-    ensure!(status.success(), "see above");
+    let dir = tempfile::tempdir()?;
+    let mut child = Command::new("unshare");
+    child.args(["--user", "--map-root-user", "--mount"]).arg(std::env::current_exe()?).env(INSIDE, dir.path());
+    child.args(["--include-ignored", "--exact", std::thread::current().name().context("no test name")?]);
+    let output = child.output().context("unshare")?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success() && text.contains(" 1 passed"), "{text}");
     Ok(())
 }
 

@@ -2,95 +2,88 @@
 //! leaves behind.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_tests::demo::Report;
-use nova_tests::lab::stage::{GuestKind, Stage};
+use nova_tests::lab::stage::GuestKind;
 use nova_tests::lab::wait_for;
-use nova_tests::suite::Suite;
 
-const LAB: &str = env!("CARGO_BIN_EXE_nova-lab");
+use crate::scenario::{check_all, lab};
+
 /// Rows of the scenario.
-const ROWS: u8 = 18;
+const ROWS: usize = 18;
 
-fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    rows(&mut suite, GuestKind::Process, 1, Identities::OfTheLab);
-    rows(&mut suite, GuestKind::Process, 1, Identities::OfSpire);
-    rows(&mut suite, GuestKind::Microvm, 3, Identities::OfTheLab);
-    leaves_nothing(&mut suite);
-    suite.finish()
+#[test]
+#[ignore = "e2e: needs user namespaces and curl"]
+fn process_guests() -> anyhow::Result<()> {
+    demo(GuestKind::Process, &[])
 }
 
-/// Who issues the SVIDs of a demo.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Identities {
-    OfTheLab,
-    OfSpire,
+#[test]
+#[ignore = "system: needs SPIRE"]
+fn process_guests_with_spire() -> anyhow::Result<()> {
+    demo(GuestKind::Process, &["--spire"])
 }
 
-fn rows(suite: &mut Suite, guest: GuestKind, tier: u8, identities: Identities) {
-    let (who, needs): (_, &[&str]) = match identities {
-        Identities::OfTheLab => (format!("{} guests", guest.name()), &[]),
-        Identities::OfSpire => (format!("{} guests with SVIDs of a real SPIRE", guest.name()), &["spire"]),
-    };
-    let name = |id: u8| format!("{who}, row {id}");
-    let names: Vec<String> = (1..=ROWS).map(name).collect();
-    if !suite.wants_with(needs, tier, &names) {
-        return;
-    }
-    match play(guest, identities) {
-        Err(error) => suite.result(&who, Err(error)),
-        Ok(report) => {
-            for row in report.rows {
-                let seen = format!("expected: {}\n  got: {}", row.expected, row.got);
-                suite.result(&name(row.id), if row.ok { Ok(()) } else { Err(anyhow::anyhow!(seen)) });
-            }
-        }
-    }
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn microvm_guests() -> anyhow::Result<()> {
+    demo(GuestKind::Microvm, &[])
 }
 
-fn play(guest: GuestKind, identities: Identities) -> anyhow::Result<Report> {
-    let spire = (identities == Identities::OfSpire).then_some("--spire");
-    let output = demo(guest)?.args(spire).arg("--json").stderr(Stdio::inherit()).output()?;
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigint() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGINT)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigterm() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGTERM)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sighup() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGHUP)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigkill() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGKILL)
+}
+
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Microvm, Signal::SIGKILL)
+}
+
+fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
+    let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
     let report: Report = serde_json::from_slice(&output.stdout).context("the demo printed no report")?;
-    if report.rows.len() != usize::from(ROWS) {
-        bail!("{} rows instead of {ROWS}", report.rows.len());
-    }
-    if report.ok != output.status.success() {
-        bail!("the demo ended with {} although ok is {}", output.status, report.ok);
-    }
-    Ok(report)
-}
-
-fn demo(guest: GuestKind) -> anyhow::Result<Command> {
-    let mut command = Command::new(LAB);
-    command.args(["demo", "--guest", guest.name(), "--stage", &serde_json::to_string(Stage::shared(guest)?)?]);
-    Ok(command)
-}
-
-fn leaves_nothing(suite: &mut Suite) {
-    let ends = [
-        (Signal::SIGINT, "interrupted"),
-        (Signal::SIGTERM, "terminated"),
-        (Signal::SIGHUP, "left by its terminal"),
-        (Signal::SIGKILL, "killed"),
-    ];
-    for (signal, word) in ends {
-        let name = format!("a demo that is {word} leaves nothing behind");
-        suite.case(&name, 1, || ends_clean(GuestKind::Process, signal));
-    }
-    let name = "a demo with microVMs that is killed leaves nothing behind";
-    suite.case(name, 3, || ends_clean(GuestKind::Microvm, Signal::SIGKILL));
+    ensure!(report.rows.len() == ROWS, "{} rows instead of {ROWS}", report.rows.len());
+    check_all(report.rows.iter().map(|row| {
+        let result = if row.ok { Ok(()) } else { Err(anyhow!("expected: {}\n  got: {}", row.expected, row.got)) };
+        (format!("row {}", row.id), result)
+    }))?;
+    ensure!(report.ok && output.status.success(), "the demo ended with {}", output.status);
+    Ok(())
 }
 
 /// Interrupts a demo while its guests run, and looks for what it made: processes, mounts, folders.
 fn ends_clean(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
-    let mut demo = demo(guest)?.arg("--rows").arg("12").stderr(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut demo = lab("demo")
+        .args(["--guest", guest.name(), "--rows", "12"])
+        .stderr(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
     let mut words = BufReader::new(demo.stderr.take().context("stderr")?);
     let run = until_guests_serve(&mut words)?;
     let before = processes_of(&run)?;

@@ -2,14 +2,14 @@
 //! network namespace without interfaces needs Kata itself.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use nova_tests::kubernetes::{IMAGE, Node, PATIENCE};
-use nova_tests::lab::stage::{GuestKind, Stage};
+use nova_tests::lab::stage::Stage;
 use nova_tests::lab::wait_for;
-use nova_tests::suite::Suite;
 use serde_json::{Value, json};
+
+use crate::scenario::check_all;
 
 /// The only address that pods can have here: the next pod runs only if the last one gave it back.
 const ADDRESS: &str = "10.64.3.11";
@@ -24,33 +24,20 @@ const CASES: [(&str, Case); 5] = [
     ("a pod has an address again after a reboot", survives_reboot),
     ("without the IPAM plugin the pod's event says what is missing", names_missing_plugin),
 ];
-const CLEAN: &str = "a Kubernetes node leaves nothing behind";
 
-fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    let names: Vec<String> = CASES.iter().map(|(name, _)| *name).chain([CLEAN]).map(str::to_owned).collect();
-    if suite.wants_with(&["kubernetes"], 2, &names) {
-        let settings = settings();
-        match start() {
-            Err(error) => suite.result("a Kubernetes node starts", Err(error)),
-            Ok(mut node) => {
-                for (name, case) in CASES {
-                    suite.result(name, case(&mut node));
-                }
-                suite.result(CLEAN, leaves_nothing(node, &settings));
-            }
-        }
-    }
-    suite.finish()
+#[test]
+#[ignore = "kubernetes: needs root, kubelet and containerd"]
+fn pods_with_nova_cni() -> anyhow::Result<()> {
+    let settings = settings();
+    let mut node = start()?;
+    check_all(CASES.map(|(name, case)| (name, case(&mut node))))?;
+    leaves_nothing(node, &settings).context("the node leaves nothing behind")
 }
 
 fn start() -> anyhow::Result<Node> {
     let range = json!([{"subnet": "10.64.3.0/26", "rangeStart": ADDRESS, "rangeEnd": ADDRESS}]);
     let plugin = json!({"type": "nova-cni", "ipam": {"type": "host-local", "ranges": [range]}});
-    Node::start(
-        Stage::shared(GuestKind::Process)?,
-        &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}),
-    )
+    Node::start(&Stage::from_env()?, &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}))
 }
 
 /// A pod that prints its interfaces and their addresses. Tunnels that the kernel puts into every namespace are down.

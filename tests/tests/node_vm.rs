@@ -1,38 +1,27 @@
 //! A node in a virtual machine, whose guests are microVMs on its kernel's own vsock, as in production. `nova_tests::node_vm` plays the
-//! checks in there; each is a case here, by name.
+//! checks in there.
 //!
 //! ```text
-//! QEMU, emulated: the node -> serial log -> one case a check
+//! QEMU, emulated: the node -> serial log -> results
 //!   QEMU in it, emulated again: x, service-a
 //! ```
 
-#[path = "node_vm/files.rs"]
 mod files;
-#[path = "node_vm/image.rs"]
 mod image;
-#[path = "node_vm/machine.rs"]
 mod machine;
 
-use std::process::ExitCode;
-
 use anyhow::{Context, ensure};
-use nova_tests::lab::stage::{GuestKind, Stage};
+use nova_tests::lab::stage::Stage;
 use nova_tests::node_vm;
-use nova_tests::suite::Suite;
 
-/// It takes minutes: only when somebody asks for it.
-const TIER: u8 = 4;
+use crate::scenario::check_all;
 
-fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    let names = node_vm::names();
-    if suite.wants(TIER, &names) {
-        let found = play();
-        for name in &names {
-            suite.result(name, of(name, &found));
-        }
-    }
-    suite.finish()
+#[test]
+#[ignore = "node-vm: needs root, QEMU and a release build"]
+fn guests_on_kernel_vsock() -> anyhow::Result<()> {
+    let found = play()?;
+    println!("{}", found.console);
+    check_all(node_vm::names().iter().map(|name| (name, result(name, &found))))
 }
 
 /// What the machine said.
@@ -43,7 +32,9 @@ struct Found {
 
 fn play() -> anyhow::Result<Found> {
     let folder = tempfile::tempdir()?;
-    let stage = &Stage::optimised(GuestKind::Microvm)?;
+    let stage = Stage::from_env()?;
+    let stage =
+        &Stage { bins: stage.optimized.clone().context("no release build; run `cargo xtask test --all`")?, ..stage };
     files::make(stage, folder.path()).context("the node's files")?;
     let initrd = folder.path().join("initrd.cpio");
     image::build(stage, folder.path(), &initrd).context("the machine's image")?;
@@ -53,11 +44,8 @@ fn play() -> anyhow::Result<Found> {
     Ok(Found { checks: console.lines().filter_map(parse).collect(), console })
 }
 
-fn of(name: &str, found: &anyhow::Result<Found>) -> anyhow::Result<()> {
-    let found = found.as_ref().map_err(|error| anyhow::anyhow!("{error:#}"))?;
-    let check = found.checks.iter().find(|check| check.check == name);
-    let check = check.with_context(|| format!("the machine did not get there; its console:\n{}", found.console))?;
-    ensure!(check.ok, "{}\n{}", check.detail, found.console);
-    println!("{} ({:.0} s)", check.detail, check.seconds);
+fn result(name: &str, found: &Found) -> anyhow::Result<()> {
+    let check = found.checks.iter().find(|check| check.check == name).context("did not run")?;
+    ensure!(check.ok, "{}", check.detail);
     Ok(())
 }

@@ -18,8 +18,6 @@ use crate::tools::find;
 /// A client, as the table names it.
 pub(crate) struct Client {
     pub(crate) name: &'static str,
-    /// What it cannot run without, see [`crate::tools`].
-    pub(crate) needs: &'static [&'static str],
     pub(crate) http2: bool,
     run: Run,
 }
@@ -33,24 +31,24 @@ enum Run {
 
 #[rustfmt::skip]
 pub(crate) const CLIENTS: &[Client] = &[
-    Client { name: "curl", needs: &["curl"], http2: false, run: Run::Own(curl::calls) },
-    Client { name: "curl-h2", needs: &["curl"], http2: true, run: Run::Own(curl::calls) },
-    Client { name: "node", needs: &["node"], http2: false, run: Run::Program(node) },
-    Client { name: "node-http2", needs: &["node"], http2: true, run: Run::Program(node) },
-    Client { name: "fetch", needs: &["node"], http2: false, run: Run::Program(fetch) },
-    Client { name: "requests", needs: &["python:requests", "python:socks"], http2: false, run: Run::Program(requests) },
-    Client { name: "httpx", needs: &["python:httpx"], http2: false, run: Run::Program(httpx) },
-    Client { name: "httpx-h2", needs: &["python:httpx", "python:h2"], http2: true, run: Run::Program(httpx) },
-    Client { name: "java", needs: &["javac"], http2: false, run: Run::Own(java) },
-    Client { name: "java-h2", needs: &["javac"], http2: true, run: Run::Own(java) },
-    Client { name: "git", needs: &["git"], http2: false, run: Run::Own(git::client) },
-    Client { name: "git-h2", needs: &["git"], http2: true, run: Run::Own(git::client) },
-    Client { name: "grpc-go", needs: &["go"], http2: true, run: Run::Program(grpc_go) },
-    Client { name: "grpc-python", needs: &["python:grpc"], http2: true, run: Run::Program(grpc_python) },
-    Client { name: "redis-cli", needs: &["redis-cli"], http2: false, run: Run::Own(databases::redis_cli) },
-    Client { name: "psql", needs: &["psql"], http2: false, run: Run::Own(databases::psql) },
-    Client { name: "go", needs: &["go"], http2: false, run: Run::Program(go) },
-    Client { name: "go-h2", needs: &["go"], http2: true, run: Run::Program(go) },
+    Client { name: "curl", http2: false, run: Run::Own(curl::calls) },
+    Client { name: "curl-h2", http2: true, run: Run::Own(curl::calls) },
+    Client { name: "node", http2: false, run: Run::Program(node) },
+    Client { name: "node-http2", http2: true, run: Run::Program(node) },
+    Client { name: "fetch", http2: false, run: Run::Program(fetch) },
+    Client { name: "requests", http2: false, run: Run::Program(requests) },
+    Client { name: "httpx", http2: false, run: Run::Program(httpx) },
+    Client { name: "httpx-h2", http2: true, run: Run::Program(httpx) },
+    Client { name: "java", http2: false, run: Run::Own(java) },
+    Client { name: "java-h2", http2: true, run: Run::Own(java) },
+    Client { name: "git", http2: false, run: Run::Own(git::client) },
+    Client { name: "git-h2", http2: true, run: Run::Own(git::client) },
+    Client { name: "grpc-go", http2: true, run: Run::Program(grpc_go) },
+    Client { name: "grpc-python", http2: true, run: Run::Program(grpc_python) },
+    Client { name: "redis-cli", http2: false, run: Run::Own(databases::redis_cli) },
+    Client { name: "psql", http2: false, run: Run::Own(databases::psql) },
+    Client { name: "go", http2: false, run: Run::Program(go) },
+    Client { name: "go-h2", http2: true, run: Run::Program(go) },
 ];
 
 impl Client {
@@ -112,12 +110,12 @@ fn java(task: &Task<'_>, folder: &Path) -> Vec<Value> {
     if !connect.is_empty() {
         options.push(format!("-Djdk.net.hosts.file={}", hosts.display()));
     }
-    let program = find("java").expect("it was looked for");
+    let program = find("java");
     lines(&run(folder, java_program(&program, &options, "java/Peer.java").arg("--task").arg(file)))
 }
 
 fn grpc_go() -> Command {
-    let mut command = Command::new(go_clients().expect("it was looked for"));
+    let mut command = Command::new(go_clients());
     command.arg("echo");
     command
 }
@@ -127,13 +125,13 @@ fn grpc_python() -> Command {
 }
 
 fn go() -> Command {
-    let mut command = Command::new(go_clients().expect("it was looked for"));
+    let mut command = Command::new(go_clients());
     command.arg("calls");
     command
 }
 
 fn node() -> Command {
-    script(&find("node").expect("it was looked for"), "node/calls.mjs")
+    script(&find("node"), "node/calls.mjs")
 }
 
 fn fetch() -> Command {

@@ -16,7 +16,7 @@ use crate::tools::find;
 /// The program of this name is in the package of the client; it is the server when it is called so.
 pub(crate) fn redis(site: &Site) -> Command {
     let program = site.path().join("redis-server");
-    symlink(find("redis-check-rdb").expect("it was looked for"), &program).expect("linked");
+    symlink(find("redis-check-rdb"), &program).expect("linked");
     let port = site.port.to_string();
     let mut command = Command::new(program);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(site.path());
@@ -37,7 +37,7 @@ pub(crate) fn postgres(site: &Site) -> Command {
     if is_root {
         nix::unistd::chown(site.path(), Some(user), None).expect("root may");
     }
-    let program = find("postgres").expect("it was looked for");
+    let program = find("postgres");
     let as_user = |program: &Path| {
         let mut command = Command::new(if is_root { Path::new("setpriv") } else { program });
         if is_root {
@@ -46,7 +46,7 @@ pub(crate) fn postgres(site: &Site) -> Command {
         command.current_dir(site.path()).env("LC_ALL", "C.UTF-8");
         command
     };
-    let mut make = as_user(&find("initdb").expect("it comes with the server"));
+    let mut make = as_user(&find("initdb"));
     make.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
     let made = make.output().expect("initdb starts");
     assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));

@@ -1,7 +1,7 @@
 //! Real clients call real servers, directly and through the supervisor: they must not see a difference.
 //!
-//! The pairs stand in `table`. Without arguments this is a test of `cargo test` with the quick half of them; `cargo xtask
-//! transparency` runs all and prints a table.
+//! `table` lists the pairs. CI runs a sample, one test per row; `--all` runs the full table, one test per server.
+//! `cargo xtask transparency` prints the full table.
 
 #![allow(clippy::panic, reason = "a test that cannot go on fails")]
 
@@ -24,18 +24,32 @@ mod web;
 
 use std::process::ExitCode;
 
-use report::Choice;
+use libtest_mimic::{Arguments, Trial};
+
+use self::rows::{Row, Scope};
 
 fn main() -> ExitCode {
     // Hundreds of calls at once, and both ends of the relays, are in this process.
     nova_harness::many_descriptors();
-    let choice = Choice::from_args();
-    let rows = rows::chosen(&choice);
-    if choice.list {
-        rows.iter().for_each(|row| println!("{}: test", row.name()));
-        return ExitCode::SUCCESS;
+    if std::env::args().nth(1).is_some_and(|arg| arg == "--table") {
+        return report::run(std::env::args().skip(2).collect());
     }
-    let start = std::time::Instant::now();
-    let results = rows::run(&rows, &choice);
-    choice.print(&results, start.elapsed())
+    let mut trials = Vec::new();
+    for row in rows::list(Scope::Sample) {
+        trials.push(trial(row.name(), vec![row], Scope::Sample).with_kind("interop: needs both programs"));
+    }
+    for rows in rows::by_server(&rows::list(Scope::Full)) {
+        let name = format!("all clients to {}", rows[0].server.name);
+        trials.push(trial(name, rows.to_vec(), Scope::Full).with_kind("long: takes minutes"));
+    }
+    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+}
+
+fn trial(name: String, rows: Vec<Row>, scope: Scope) -> Trial {
+    let run = move || {
+        let different = rows::run(&rows, scope).filter(|(_, differences)| !differences.is_empty());
+        let lines: Vec<_> = different.map(|(row, differences)| format!("{row}: {}", differences.join("\n"))).collect();
+        if lines.is_empty() { Ok(()) } else { Err(lines.join("\n").into()) }
+    };
+    Trial::test(name, run).with_ignored_flag(true)
 }

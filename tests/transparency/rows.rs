@@ -2,18 +2,15 @@
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
 
 use serde_json::Value;
 
 use crate::calls::{self, Call};
 use crate::clients::Client;
 use crate::compare::differences;
-use crate::report::{Choice, Outcome, Result};
 use crate::servers::{Has, Server};
 use crate::stage::Stage;
 use crate::table::PAIRS;
-use crate::tools;
 use crate::ways::Way;
 
 /// A pair and one way between them.
@@ -30,14 +27,20 @@ impl Row {
     }
 }
 
-/// The rows that the command line asks for.
-pub(crate) fn chosen(choice: &Choice) -> Vec<Row> {
+/// Which rows and requests run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Sample,
+    Full,
+}
+
+pub(crate) fn list(scope: Scope) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     for (client, server, quick, more) in PAIRS {
-        let more = if choice.all { more } else { &[][..] };
+        let more = if scope == Scope::Full { more } else { &[][..] };
         for way in quick.iter().chain(more.iter().copied().flatten()) {
             let row = Row { client: Client::named(client), server: Server::named(server), way: *way };
-            if choice.wants(&row.name()) && !rows.iter().any(|known| known.name() == row.name()) {
+            if !rows.iter().any(|known| known.name() == row.name()) {
                 rows.push(row);
             }
         }
@@ -45,59 +48,28 @@ pub(crate) fn chosen(choice: &Choice) -> Vec<Row> {
     rows
 }
 
-/// Runs them, two servers at a time.
-pub(crate) fn run(rows: &[Row], choice: &Choice) -> Vec<Result> {
-    let groups: Vec<&[Row]> = rows.chunk_by(|a, b| a.server.name == b.server.name).collect();
-    let next = Mutex::new(groups.into_iter());
-    let results = Mutex::new(Vec::new());
-    std::thread::scope(|scope| {
-        for _ in 0..2 {
-            scope.spawn(|| {
-                loop {
-                    let Some(group) = next.lock().expect("no panic").next() else { return };
-                    on_one_stage(group, choice, |result| {
-                        choice.tell(&result);
-                        results.lock().expect("no panic").push(result);
-                    });
-                }
-            });
-        }
-    });
-    results.into_inner().expect("no panic")
+pub(crate) fn by_server(rows: &[Row]) -> impl Iterator<Item = &[Row]> {
+    rows.chunk_by(|a, b| a.server.name == b.server.name)
 }
 
-fn on_one_stage(rows: &[Row], choice: &Choice, done: impl Fn(Result)) {
-    let in_ci = ["CI", "NOVA_CI"].iter().any(|name| std::env::var_os(name).is_some());
-    let result = |row: &Row, outcome| Result { name: row.name(), outcome };
-    let needs = |row: &Row| tools::missing(row.server.needs).or_else(|| tools::missing(row.client.needs));
-    let (ready, missing): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| needs(row).is_none());
-    for row in missing {
-        let what = needs(row).unwrap_or_default();
-        done(result(
-            row,
-            if in_ci { Outcome::Differs(vec![format!("no {what}")]) } else { Outcome::Skipped(what.to_owned()) },
-        ));
-    }
-    let Some(first) = ready.first() else { return };
-    // What cannot go on panics, and is the result of its row.
-    let stage = match caught(|| Stage::start(first.server)) {
-        Ok(stage) => stage,
-        Err(error) => return ready.iter().for_each(|row| done(result(row, Outcome::Differs(vec![error.clone()])))),
-    };
-    let calls = match first.server.has {
-        Has::Paths => calls::all(stage.folder(), !choice.all),
-        Has::Files => calls::files(!choice.all),
-        Has::Other => Vec::new(),
-    };
-    let mut known = HashMap::new();
-    for row in ready {
-        let outcome = match caught(|| compare(&stage, row, &calls, &mut known)) {
-            Ok(none) if none.is_empty() => Outcome::Equal,
-            Ok(differences) => Outcome::Differs(differences),
-            Err(error) => Outcome::Differs(vec![error]),
+/// Runs rows that share a server, yielding each row's name and differences. A panic counts as a difference.
+pub(crate) fn run(rows: &[Row], scope: Scope) -> impl Iterator<Item = (String, Vec<String>)> {
+    let server = rows[0].server;
+    let started = caught(|| {
+        let stage = Stage::start(server);
+        let calls = match server.has {
+            Has::Paths => calls::all(stage.folder(), scope == Scope::Sample),
+            Has::Files => calls::files(scope == Scope::Sample),
+            Has::Other => Vec::new(),
         };
-        done(result(row, outcome));
-    }
+        (stage, calls)
+    });
+    let mut known = HashMap::new();
+    rows.iter().map(move |row| {
+        let started = started.as_ref().map_err(String::clone);
+        let compared = started.and_then(|(stage, calls)| caught(|| compare(stage, row, calls, &mut known)));
+        (row.name(), compared.unwrap_or_else(|error| vec![error]))
+    })
 }
 
 /// What each client got directly, by its name, and whether it was over TLS and in HTTP/2.
@@ -125,7 +97,7 @@ fn compare(stage: &Stage, row: &Row, calls: &[Call], known: &mut Known) -> Vec<S
     differences(direct, &through)
 }
 
-fn caught<T>(run: impl FnOnce() -> T) -> std::result::Result<T, String> {
+fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()

@@ -19,8 +19,6 @@ const START: Duration = Duration::from_secs(120);
 /// A server, as the table names it.
 pub(crate) struct Server {
     pub(crate) name: &'static str,
-    /// What it cannot run without, see [`crate::tools`].
-    pub(crate) needs: &'static [&'static str],
     pub(crate) has: Has,
     /// Whether it speaks HTTP/2 without TLS and with it.
     pub(crate) http2: (bool, bool),
@@ -46,20 +44,20 @@ pub(crate) struct Started {
 
 #[rustfmt::skip]
 pub(crate) const SERVERS: &[Server] = &[
-    Server { name: "go", needs: &["go"], has: Has::Paths, http2: (true, true), command: go },
-    Server { name: "node", needs: &["node"], has: Has::Paths, http2: (false, false), command: node },
-    Server { name: "node-http2", needs: &["node"], has: Has::Paths, http2: (true, true), command: node_http2 },
-    Server { name: "aiohttp", needs: &["python:aiohttp"], has: Has::Paths, http2: (false, false), command: aiohttp },
-    Server { name: "java", needs: &["javac"], has: Has::Paths, http2: (false, false), command: java },
-    Server { name: "nginx", needs: &["nginx"], has: Has::Files, http2: (false, true), command: web::nginx },
-    Server { name: "apache", needs: &["apache2"], has: Has::Files, http2: (true, true), command: web::apache },
-    Server { name: "http.server", needs: &[PYTHON], has: Has::Files, http2: (false, false), command: web::http_server },
+    Server { name: "go", has: Has::Paths, http2: (true, true), command: go },
+    Server { name: "node", has: Has::Paths, http2: (false, false), command: node },
+    Server { name: "node-http2", has: Has::Paths, http2: (true, true), command: node_http2 },
+    Server { name: "aiohttp", has: Has::Paths, http2: (false, false), command: aiohttp },
+    Server { name: "java", has: Has::Paths, http2: (false, false), command: java },
+    Server { name: "nginx", has: Has::Files, http2: (false, true), command: web::nginx },
+    Server { name: "apache", has: Has::Files, http2: (true, true), command: web::apache },
+    Server { name: "http.server", has: Has::Files, http2: (false, false), command: web::http_server },
     // It speaks HTTP/2 without TLS too, but git does not.
-    Server { name: "git", needs: &["apache2", "git"], has: Has::Other, http2: (false, true), command: git::server },
-    Server { name: "grpc-go", needs: &["go"], has: Has::Other, http2: (true, true), command: grpc_go },
-    Server { name: "grpc-python", needs: &["python:grpc"], has: Has::Other, http2: (true, true), command: grpc_python },
-    Server { name: "redis", needs: &["redis-check-rdb"], has: Has::Other, http2: (false, false), command: databases::redis },
-    Server { name: "postgres", needs: &["postgres"], has: Has::Other, http2: (false, false), command: databases::postgres },
+    Server { name: "git", has: Has::Other, http2: (false, true), command: git::server },
+    Server { name: "grpc-go", has: Has::Other, http2: (true, true), command: grpc_go },
+    Server { name: "grpc-python", has: Has::Other, http2: (true, true), command: grpc_python },
+    Server { name: "redis", has: Has::Other, http2: (false, false), command: databases::redis },
+    Server { name: "postgres", has: Has::Other, http2: (false, false), command: databases::postgres },
 ];
 
 impl Server {
@@ -88,13 +86,13 @@ impl Server {
 }
 
 fn go(site: &Site) -> Command {
-    let mut command = Command::new(go_clients().expect("it was looked for"));
+    let mut command = Command::new(go_clients());
     command.arg("origin").args(site.arguments());
     command
 }
 
 fn grpc_go(site: &Site) -> Command {
-    let mut command = Command::new(go_clients().expect("it was looked for"));
+    let mut command = Command::new(go_clients());
     command.arg("echo-server").args(site.arguments());
     command
 }
@@ -106,7 +104,7 @@ fn grpc_python(site: &Site) -> Command {
 }
 
 fn node(site: &Site) -> Command {
-    let mut command = script(&find("node").expect("it was looked for"), "node/origin.mjs");
+    let mut command = script(&find("node"), "node/origin.mjs");
     command.args(site.arguments());
     command
 }
@@ -124,7 +122,7 @@ fn aiohttp(site: &Site) -> Command {
 }
 
 fn java(site: &Site) -> Command {
-    let mut command = java_program(&find("java").expect("it was looked for"), &[], "java/Peer.java");
+    let mut command = java_program(&find("java"), &[], "java/Peer.java");
     command.args(site.arguments());
     command
 }

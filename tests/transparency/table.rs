@@ -6,7 +6,7 @@ use crate::ways::Protocol::{Grpc, Http, Tcp as Raw};
 use crate::ways::Tls::{Bytes, Intercept, None, Originate, Passthrough};
 use crate::ways::Way::{self, In, Out};
 
-/// Client, server, the ways of `cargo xtask test`, and those that `cargo xtask transparency` adds.
+/// Client, server, the ways of `cargo xtask test --ci`, and those that `cargo xtask transparency` adds.
 pub(crate) type Pair = (&'static str, &'static str, &'static [Way], &'static [&'static [Way]]);
 
 const HTTP_PORTS: &[Way] = &[In(Mtls, Http), In(TlsPort, Http), In(Tcp, Http)];

@@ -43,7 +43,7 @@ http {
         "listen 127.0.0.1:@PORT;",
         "listen 127.0.0.1:@PORT ssl http2; ssl_certificate @CERT; ssl_certificate_key @KEY;",
     );
-    let mut command = Command::new(find("nginx").expect("it was looked for"));
+    let mut command = Command::new(find("nginx"));
     command.args(["-e", "stderr", "-p"]).arg(site.path()).arg("-c").arg(config);
     command
 }
@@ -83,7 +83,7 @@ DocumentRoot @DIR/root
     let secure = "SSLEngine on\nSSLCertificateFile @CERT\nSSLCertificateKeyFile @KEY";
     let config = site.config(&format!("{load}{text}{lines}\n"), "", secure);
     // One process, so that nothing is left when it is killed.
-    let mut command = Command::new(find("apache2").expect("it was looked for"));
+    let mut command = Command::new(find("apache2"));
     command.arg("-X").arg("-f").arg(config);
     command
 }

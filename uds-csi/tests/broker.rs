@@ -1,7 +1,5 @@
 //! The broker, as supervisors and apps see it: folders of the carrier's kind, in namespaces of the test's own.
 
-#![allow(clippy::panic, reason = "a test that cannot go on fails")]
-
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -109,6 +107,7 @@ fn number(socket: &OwnedFd) -> u64 {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else() {
     if !unshared::inside_with_mounts(&a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else) {
         return;
@@ -144,6 +143,7 @@ fn a_supervisor_gets_connections_to_sockets_of_apps_and_to_nothing_else() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn nobody_else_is_answered_and_who_says_nothing_holds_up_nobody() {
     if !unshared::inside_with_mounts(&nobody_else_is_answered_and_who_says_nothing_holds_up_nobody) {
         return;
@@ -172,6 +172,7 @@ fn nobody_else_is_answered_and_who_says_nothing_holds_up_nobody() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails() {
     if !unshared::inside_with_mounts(&an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails) {
         return;
@@ -226,6 +227,7 @@ fn each_of_a_crowd_that_asks_at_once_is_answered() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn all_that_ask_get_one_listener_which_only_the_pods_group_may_use() {
     if !unshared::inside_with_mounts(&all_that_ask_get_one_listener_which_only_the_pods_group_may_use) {
         return;
@@ -261,6 +263,7 @@ fn all_that_ask_get_one_listener_which_only_the_pods_group_may_use() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_that_moves_its_way_out_to_where_it_is_called_is_not_called_there() {
     if !unshared::inside_with_mounts(&an_app_that_moves_its_way_out_to_where_it_is_called_is_not_called_there) {
         return;
@@ -340,6 +343,7 @@ async fn supervisor(broker: PathBuf, number: u8) {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn no_caller_is_refused_while_brokers_and_supervisors_come_and_go() {
     if !unshared::inside_with_mounts(&no_caller_is_refused_while_brokers_and_supervisors_come_and_go) {
         return;

@@ -23,21 +23,10 @@ fn pass_descriptor(over: &UnixStream) -> Result<usize, Errno> {
     sendmsg(over, &[IoSlice::new(b"x")], &mut control, SendFlags::NOSIGNAL)
 }
 
-/// Whether the kernel can refuse descriptors: Linux 6.16.
-fn can_refuse_descriptors() -> bool {
-    let kernel = rustix::system::uname();
-    let release = kernel.release().to_string_lossy();
-    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(6), Some(16))
-}
-
 #[test]
+#[ignore = "kernel: needs Linux 6.16"]
 fn an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it() {
     if !unshared::inside_with_mounts(&an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it) {
-        return;
-    }
-    if !can_refuse_descriptors() {
-        println!("SKIPPED: needs Linux 6.16");
         return;
     }
     let dir = tempfile::tempdir().expect("a folder");
@@ -52,7 +41,7 @@ fn an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it() 
     let app = UnixListener::bind(folder.join("app.sock")).expect("bound");
     let _call = open(What::Dial, "app.sock");
     let (called, _) = app.accept().expect("accepted");
-    assert_eq!(pass_descriptor(&called), Err(Errno::PERM));
+    assert_eq!(pass_descriptor(&called), Err(Errno::PERM), "SO_PASSRIGHTS needs Linux 6.16");
     let _way_out = open(What::Listen, CALL_SOCKET);
     let calling = UnixStream::connect(folder.join(CALL_SOCKET)).expect("connected");
     assert_eq!(pass_descriptor(&calling), Err(Errno::PERM));

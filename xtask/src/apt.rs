@@ -2,9 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Once;
 
 use anyhow::{Context, bail};
 
+use crate::cache::Entry;
 use crate::{places, report};
 
 pub(crate) const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
@@ -43,7 +45,10 @@ pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
 
 /// A failing update leaves the lists as they were, which may be good enough.
 fn update_lists() {
-    let _ = report::command("updating the package lists", Command::new("apt-get").args(["update", "-qq"]));
+    static UPDATED: Once = Once::new();
+    UPDATED.call_once(|| {
+        drop(report::command("updating the package lists", Command::new("apt-get").args(["update", "-qq"])))
+    });
 }
 
 fn may_install(packages: &[&str]) -> anyhow::Result<()> {
@@ -75,41 +80,37 @@ fn each_if_not_all(
 
 /// Downloads Debian's cloud kernel and unpacks it into the cache: installing it would change what the machine boots.
 pub(crate) fn unpack_kernel() -> anyhow::Result<()> {
-    let dir = places::cache_dir()?.join("kernel");
-    let remedy = || format!("install the package {KERNEL_PACKAGE}, or put it unpacked into {}", dir.display());
+    let remedy = || format!("failed to download a guest kernel; install the package {KERNEL_PACKAGE}");
+    update_lists();
     let depends = report::quiet(Command::new("apt-cache").args(["depends", KERNEL_PACKAGE])).with_context(remedy)?;
     let package = depends
         .lines()
         .find_map(|line| line.trim().strip_prefix("Depends: ").filter(|name| name.starts_with("linux-image-")))
         .with_context(remedy)?;
-    let what = format!("downloading the guest kernel {package} (into the cache, not installed)");
-    unpack(&what, &[package], &dir).with_context(remedy)
+    let install = |dir: &Path| unpack(&format!("downloading {package}"), &[package], dir);
+    cache_entry("kernel")?.get_or_install(install).map(drop).with_context(remedy)
 }
 
 /// Downloads what a Kubernetes node runs and unpacks it into the cache: installing it would start its servers here.
 pub(crate) fn unpack_node() -> anyhow::Result<()> {
-    let dir = node_dir()?;
-    let partial = dir.with_extension("partial");
-    let what = format!("downloading {} (into the cache, not installed)", NODE_PACKAGES.join(" "));
     update_lists();
-    unpack(&what, &NODE_PACKAGES, &partial)
-        .with_context(|| format!("unpack the packages {} into {}", NODE_PACKAGES.join(" "), dir.display()))?;
-    Ok(std::fs::rename(partial, dir)?)
+    let install = |dir: &Path| unpack("downloading containerd, runc and etcd", &NODE_PACKAGES, dir);
+    cache_entry("containerd")?.get_or_install(install).map(drop)
 }
 
 /// The folder of what [`unpack_node`] unpacked, if it is there.
 pub(crate) fn node() -> Option<PathBuf> {
-    node_dir().ok().filter(|dir| dir.is_dir())
+    cache_entry("containerd").ok()?.get()
 }
 
-/// The programs need the libraries of the release that they come from, so a cache that moves to another one gets its own.
-fn node_dir() -> anyhow::Result<PathBuf> {
+/// Unpacked packages are versioned by the distribution release, whose libraries they need.
+fn cache_entry(name: &str) -> anyhow::Result<Entry> {
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let value = |key: &str| {
         let line = release.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         line.unwrap_or("unknown").trim_matches('"').replace('/', "-")
     };
-    Ok(places::cache_dir()?.join("node").join(format!("{}-{}", value("ID"), value("VERSION_CODENAME"))))
+    Entry::new(name, &format!("{}-{}", value("ID"), value("VERSION_CODENAME")))
 }
 
 /// Downloads packages and unpacks them into `dir`.
@@ -126,8 +127,8 @@ fn unpack(what: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()> {
 
 /// Kernel image and the folder of its modules: from the cache, or the one of the machine.
 pub(crate) fn kernel() -> Option<(PathBuf, PathBuf)> {
-    let cache = places::cache_dir().ok()?.join("kernel");
-    [cache, PathBuf::from("/")].iter().find_map(|root| {
+    let cache = cache_entry("kernel").ok()?.get();
+    cache.into_iter().chain([PathBuf::from("/")]).find_map(|root| {
         entries(&root.join("boot")).into_iter().rev().find_map(|image| {
             let version = image.file_name()?.to_str()?.strip_prefix("vmlinuz-")?.to_owned();
             let modules = root.join("lib/modules").join(&version);

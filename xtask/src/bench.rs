@@ -2,11 +2,14 @@
 
 use std::process::{Command, ExitCode};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 
 use crate::stage::Stage;
 use crate::tools::Need;
-use crate::{envoy, places, report, setup};
+use crate::{lint, pinned, places, report, setup};
+
+const SECONDS: u64 = 6;
+const ROUNDS: usize = 3;
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
@@ -15,10 +18,10 @@ pub(crate) struct Args {
     #[arg(value_enum)]
     what: What,
     /// Seconds of each measurement
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, default_value_t = SECONDS)]
     seconds: u64,
     /// How often each proxy is measured
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = ROUNDS)]
     rounds: usize,
     /// Only this case, without writing anything down
     #[arg(long)]
@@ -36,11 +39,16 @@ enum What {
     Egress,
     /// An app in a microVM whose syscalls the node decides, against the same without; needs root
     Syscalls,
+    /// Latency beside a hostile workload, against a budget; needs root
+    Isolation,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    if matches!(args.what, What::Isolation) {
+        return isolation(args);
+    }
     let tools = if matches!(args.what, What::Syscalls) { Need::Microvm } else { Need::Bench };
-    setup::install(&[Need::Lab, tools])?;
+    setup::install(&[Need::Namespaces, Need::Lab, tools])?;
     let mut build = places::cargo();
     build.args([
         "build",
@@ -60,13 +68,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
     match args.what {
+        What::Isolation => unreachable!("handled above"),
         What::Ingress => bench.arg("ingress"),
-        What::Egress => bench.arg("egress").arg("--envoy").arg(envoy::install()?),
-        What::Syscalls => {
-            let vm = Some(setup::vm_tools()?);
-            let stage = Stage { bins: bins.clone(), vm, spire: None, previous: None, kubernetes: None };
-            bench.arg("syscalls").arg("--stage").arg(serde_json::to_string(&stage)?)
-        }
+        What::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
+        What::Syscalls => bench.arg("syscalls").envs(Stage::default().env()?),
     };
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]).arg("--bins").arg(&bins);
     match &args.case {
@@ -80,4 +85,16 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         bail!("the bench failed");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs the test scenarios that call `nova_harness::latency::report`, one at a time and with their budgets enforced.
+fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
+    ensure!(!args.json && (args.seconds, args.rounds) == (SECONDS, ROUNDS), "`isolation` supports only --case");
+    ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
+    let all = vec!["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
+    let mut cargo = places::cargo();
+    cargo.args(["test", "--workspace", lint::WASM, "--test=node", "--no-fail-fast"]).env("NOVA_BENCH", "1");
+    cargo.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
+    let status = cargo.args(args.case.as_deref().map_or(all, |case| vec![case])).status()?;
+    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -5,7 +5,9 @@ use std::process::{Command, ExitCode};
 
 use anyhow::bail;
 
-use crate::stage::{self, Guest};
+use crate::stage::Stage;
+use crate::tools::Need;
+use crate::{places, report, setup};
 
 /// Arguments of `cargo xtask demo`.
 #[derive(clap::Args)]
@@ -24,13 +26,31 @@ pub(crate) struct Args {
     keep: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Guest {
+    /// QEMU, without a network device
+    Microvm,
+    /// Processes in namespaces, without root
+    Process,
+}
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.guest == Guest::Microvm && !nix::unistd::geteuid().is_root() {
         bail!("microVM guests need root; without root try: cargo xtask demo --guest process");
     }
-    let stage = stage::prepare(args.guest, args.spire)?;
-    let mut demo = Command::new(stage.bins.join("nova-lab"));
-    demo.args(["demo", "--guest", args.guest.name(), "--stage", &serde_json::to_string(&stage)?]);
+    let (guest, needs): (_, &[Need]) = match args.guest {
+        Guest::Microvm => ("microvm", &[Need::Namespaces, Need::Lab, Need::Microvm]),
+        Guest::Process => ("process", &[Need::Namespaces, Need::Lab]),
+    };
+    setup::install(needs)?;
+    if args.spire {
+        // Last, so that other missing tools are reported before this long build.
+        setup::install(&[Need::Spire])?;
+    }
+    // The whole workspace resolves to the same features as the tests, so they reuse this build.
+    report::command("building the workspace", places::cargo().args(["build", "--workspace", "--bins"]))?;
+    let mut demo = Command::new(places::target_dir()?.join("debug/nova-lab"));
+    demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));
     // Replaced by the lab, so that signals reach what has to clean up.
     Err(demo.exec().into())

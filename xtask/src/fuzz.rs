@@ -1,7 +1,7 @@
 //! `cargo xtask fuzz`: builds the targets in `fuzz/` with coverage counters and runs them on libFuzzer.
 //!
 //! Coverage counters are a pass of LLVM, which the stable compiler has as well: neither a nightly nor cargo-fuzz is needed,
-//! only a C++ compiler for libFuzzer itself. What is found goes to `fuzz/artifacts`, what was learnt stays in the cache.
+//! only a C++ compiler for libFuzzer itself. What is found goes to `fuzz/artifacts`, what was learnt stays under `target/`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -47,23 +47,18 @@ struct Bin {
 
 /// What became of one target.
 #[derive(Serialize)]
-struct Outcome {
-    target: String,
+pub(crate) struct Outcome {
+    pub(crate) target: String,
     /// Inputs that were tried.
     runs: u64,
     /// Inputs that are kept because each reaches something new.
     corpus: usize,
     /// The file that holds an input on which it failed.
-    finding: Option<PathBuf>,
+    pub(crate) finding: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let targets = chosen(&args.targets)?;
-    let bins = build(&targets)?;
-    let mut outcomes = Vec::new();
-    for target in &targets {
-        outcomes.push(report::step(&format!("{target}, {} s", args.seconds), || fuzz(&bins, target, args.seconds))?);
-    }
+    let outcomes = run_targets(&chosen(&args.targets)?, args.seconds)?;
     if args.json {
         println!("{}", serde_json::to_string(&outcomes)?);
     } else {
@@ -72,10 +67,24 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(if outcomes.iter().any(|outcome| outcome.finding.is_some()) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn chosen(asked: &[String]) -> anyhow::Result<Vec<String>> {
+/// Builds the targets and runs each for `seconds`.
+pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Vec<Outcome>> {
+    let bins = build(targets)?;
+    targets
+        .iter()
+        .map(|target| report::step(&format!("{target}, {seconds} s"), || fuzz(&bins, target, seconds)))
+        .collect()
+}
+
+/// Returns the names of all targets.
+pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
     let manifest = std::fs::read_to_string(places::root().join("fuzz/Cargo.toml"))?;
     let manifest: Manifest = toml::from_str(&manifest).context("fuzz/Cargo.toml")?;
-    let all: Vec<String> = manifest.bin.into_iter().map(|bin| bin.name).collect();
+    Ok(manifest.bin.into_iter().map(|bin| bin.name).collect())
+}
+
+fn chosen(asked: &[String]) -> anyhow::Result<Vec<String>> {
+    let all = targets()?;
     if let Some(unknown) = asked.iter().find(|name| !all.contains(name)) {
         bail!("there is no target {unknown}; there are {}", all.join(", "));
     }
@@ -86,10 +95,8 @@ fn chosen(asked: &[String]) -> anyhow::Result<Vec<String>> {
 fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let host = host()?;
     let folder = places::target_dir()?.join("fuzz");
-    // What is fuzzed is what is shipped: the same versions of everything.
-    std::fs::copy(places::root().join("Cargo.lock"), places::root().join("fuzz/Cargo.lock"))?;
     let mut build = places::cargo();
-    build.current_dir(places::root().join("fuzz")).args(["build", "--target", &host]);
+    build.args(["build", "--package", "nova-fuzz", "--features", "libfuzzer", "--target", &host]);
     for target in targets {
         build.args(["--bin", target]);
     }
@@ -105,7 +112,7 @@ fn host() -> anyhow::Result<String> {
 }
 
 fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
-    let corpus = places::cache_dir()?.join("fuzz").join(target);
+    let corpus = places::work_dir("corpus")?.join(target);
     let artifacts = places::root().join("fuzz/artifacts").join(target);
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;

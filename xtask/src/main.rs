@@ -2,13 +2,11 @@
 
 mod apt;
 mod bench;
-mod cargo_tool;
-mod conda_tool;
+mod cache;
 mod demo;
-mod deny;
-mod envoy;
 mod fuzz;
-mod go_tool;
+mod lint;
+mod pinned;
 mod places;
 mod policy_wasm;
 mod previous;
@@ -35,7 +33,7 @@ struct Cli {
 enum Command {
     /// Run the whole scenario for real and print it as a table
     Demo(demo::Args),
-    /// Run all tests and end with one line: N passed, N failed, N skipped
+    /// Run the tests and end with one line: N passed, N failed, N skipped
     Test(test::Args),
     /// Compare what real clients and servers see directly and through the supervisor, and print it as a table
     Transparency(transparency::Args),
@@ -47,10 +45,8 @@ enum Command {
     Setup(setup::Args),
     /// Compile the policy's Rego to WebAssembly with real OPA; the result is committed
     PolicyWasm(policy_wasm::Args),
-    /// Check licences, sources and advisories of all dependencies (cargo-deny, built once into the cache)
-    Deny,
-    /// Build the binaries that the lab runs and print where they are, as JSON
-    Stage(stage::Args),
+    /// Run rustfmt, clippy and the dependency checks
+    Lint,
 }
 
 fn main() -> ExitCode {
@@ -62,8 +58,7 @@ fn main() -> ExitCode {
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Setup(args) => setup::run(&args),
         Command::PolicyWasm(args) => policy_wasm::run(&args),
-        Command::Deny => deny::run(),
-        Command::Stage(args) => stage::run(&args),
+        Command::Lint => lint::run(),
     };
     match done {
         Ok(code) => code,
@@ -71,5 +66,24 @@ fn main() -> ExitCode {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documented_commands_parse() -> anyhow::Result<()> {
+        let docs = std::fs::read_dir(places::root().join("docs"))?.flatten().map(|entry| entry.path());
+        let mut commands = 0;
+        for path in docs.filter(|path| path.is_file()).chain([places::root().join("README.md")]) {
+            for line in std::fs::read_to_string(&path)?.lines().filter(|line| line.starts_with("cargo xtask ")) {
+                Cli::try_parse_from(line.split_whitespace().skip(1).take_while(|word| *word != "#"))?;
+                commands += 1;
+            }
+        }
+        assert!(commands > 5, "found only {commands} commands");
+        Ok(())
     }
 }

@@ -8,6 +8,10 @@ use anyhow::Context;
 
 use crate::report;
 
+/// Common to all Go builds, so that they share Go's build cache. `-O0` saves a minute on SPIRE's SQLite.
+pub(crate) const GO_ENV: [(&str, &str); 2] =
+    [("GOFLAGS", "-trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
+
 /// `cargo`, from the root of the workspace.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
@@ -33,16 +37,27 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     Ok(ASKED.get_or_init(|| folder.into()).clone())
 }
 
-/// A program, where a root shell would find it or where Go is usually put, or the file of a whole path.
+/// Finds a program in [`search_path`], or checks an absolute path.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let system = ["/usr/sbin", "/sbin", "/usr/local/go/bin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(system).map(|dir| dir.join(program)).find(|file| file.is_file())
+    search_path().into_iter().map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
-/// Where downloaded tools are kept, inside the target folder so that `cargo clean` removes them too.
-pub(crate) fn cache_dir() -> anyhow::Result<PathBuf> {
-    let dir = target_dir()?.join("nova-cache");
+/// Returns `PATH` followed by directories that it often lacks.
+pub(crate) fn search_path() -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).chain(["/usr/sbin", "/sbin", "/usr/local/go/bin"].map(PathBuf::from)).collect()
+}
+
+/// Prepares a `go` command.
+pub(crate) fn go(subcommand: &str) -> anyhow::Result<Command> {
+    let mut go = Command::new(find("go").context("install Go from https://go.dev/dl to build it")?);
+    go.arg(subcommand).envs(GO_ENV);
+    Ok(go)
+}
+
+/// Creates a directory under `target/` for files that depend on this checkout.
+pub(crate) fn work_dir(name: &str) -> anyhow::Result<PathBuf> {
+    let dir = target_dir()?.join("xtask").join(name);
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     Ok(dir)
 }

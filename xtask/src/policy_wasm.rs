@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
 
-use crate::go_tool::OPA;
+use crate::pinned::OPA;
 use crate::{places, report};
 
 const FOLDER: &str = "policy/rego";
@@ -26,7 +26,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let opa = OPA.install()?;
+    let opa = OPA.program()?;
+    let version = report::quiet(Command::new(&opa).arg("version"))?;
+    if !version.lines().any(|line| line == format!("Version: {}", OPA.version)) {
+        bail!("{} is not OPA {}; install that version, or micromamba", opa.display(), OPA.version);
+    }
     let folder = places::root().join(FOLDER);
     let built = build(&opa, &folder)?;
     let path = folder.join(WASM);
@@ -45,8 +49,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Builds in a folder of its own, from a relative path: OPA writes the paths it was given into what it makes.
 fn build(opa: &Path, folder: &Path) -> anyhow::Result<Vec<u8>> {
-    let work = places::cache_dir()?.join("policy-wasm");
-    std::fs::create_dir_all(&work)?;
+    let work = places::work_dir("policy-wasm")?;
     std::fs::copy(folder.join(REGO), work.join(REGO))?;
     let mut build = Command::new(opa);
     build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO]).current_dir(&work);

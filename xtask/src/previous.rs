@@ -1,58 +1,67 @@
-//! An earlier build of the supervisor, which tests upgrade from: built once of this repository's history into the cache.
+//! The supervisor of the latest release, which the upgrade test starts from.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
-
+use crate::cache::Entry;
 use crate::{places, report};
 
-/// The name by which a user knows it.
-pub(crate) const NAME: &str = "previous-supervisor";
-/// The last commit before two instances could be upgraded one by one.
-const COMMIT: &str = "d6f9dc791856ec71c6d2e63acf829446c4e810fc";
 const PROGRAM: &str = "nova-supervisor";
 
-/// Where it is, if it is there.
-pub(crate) fn find() -> Option<PathBuf> {
-    let program = folder().ok()?.join(PROGRAM);
-    program.is_file().then_some(program)
-}
-
-/// Builds it if it is missing. The crates of others are those that the workspace has compiled already.
-pub(crate) fn build() -> anyhow::Result<()> {
-    if find().is_some() {
-        return Ok(());
-    }
-    let folder = folder()?;
-    let (source, target) = (folder.join("source"), folder.join("target"));
-    fs::create_dir_all(&source)?;
-    unpack(&source.with_extension("tar"), &source)?;
-    let mut cargo = places::cargo();
-    // With the features of the whole workspace: with others, everything would be compiled again.
-    cargo.args(["build", "--locked", "--workspace", "--bin", PROGRAM]).current_dir(&source);
-    cargo.env("CARGO_TARGET_DIR", &target).env("CARGO_BUILD_BUILD_DIR", places::target_dir()?);
-    report::command("building the supervisor that tests upgrade from (once, a few minutes)", &mut cargo)?;
-    fs::copy(target.join("debug").join(PROGRAM), folder.join("new"))?;
-    fs::rename(folder.join("new"), folder.join(PROGRAM))?;
-    fs::remove_dir_all(source)?;
-    Ok(fs::remove_dir_all(target)?)
-}
-
-/// Puts the sources of that commit into a folder.
-fn unpack(archive: &Path, source: &Path) -> anyhow::Result<()> {
-    let mut git = Command::new("git");
-    git.args(["archive", "--format=tar", "--output"]).arg(archive).arg(COMMIT).current_dir(places::root());
-    report::quiet(&mut git).with_context(|| {
-        format!(
-            "{NAME} cannot be built: this clone has no commit {COMMIT}; fetch the whole history (git fetch --unshallow)"
-        )
+/// Builds the latest release into the cache. Returns `None` if there is no release, or no git history.
+pub(crate) fn build() -> anyhow::Result<Option<PathBuf>> {
+    let Some(tag) = latest_release(&places::root())? else {
+        eprintln!("no release tag found: the upgrade test starts from the current build");
+        return Ok(None);
+    };
+    let commit = report::quiet(git(&places::root()).args(["rev-parse", "--short=12", &tag]))?;
+    let dir = Entry::new(PROGRAM, &format!("{tag}-{}", commit.trim()))?.get_or_install(|dir| {
+        let source = dir.join("source");
+        report::quiet(git(&places::root()).args(["clone", "--branch", &tag, "."]).arg(&source))?;
+        let mut cargo = places::cargo();
+        cargo.args(["build", "--locked", "--package", PROGRAM, "--target-dir", "target"]).current_dir(&source);
+        report::command(&format!("building {PROGRAM} {tag}"), &mut cargo)?;
+        fs::rename(source.join("target/debug").join(PROGRAM), dir.join(PROGRAM))?;
+        Ok(fs::remove_dir_all(source)?)
     })?;
-    report::quiet(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(source))?;
-    Ok(fs::remove_file(archive)?)
+    Ok(Some(dir.join(PROGRAM)))
 }
 
-fn folder() -> anyhow::Result<PathBuf> {
-    Ok(places::cache_dir()?.join("tools").join(format!("{NAME}-{}", &COMMIT[..12])))
+/// Returns the highest `vX.Y.Z` tag among the ancestors of `HEAD`. A tag on `HEAD` is the release under test.
+fn latest_release(root: &Path) -> anyhow::Result<Option<String>> {
+    if !root.join(".git").exists() {
+        return Ok(None);
+    }
+    let shallow = report::quiet(git(root).args(["rev-parse", "--is-shallow-repository"]))?;
+    anyhow::ensure!(shallow.trim() == "false", "a shallow clone hides releases; run `git fetch --unshallow --tags`");
+    let list = ["tag", "--list", "v[0-9]*", "--merged", "HEAD", "--no-contains", "HEAD", "--sort=-version:refname"];
+    Ok(report::quiet(git(root).args(list))?.lines().find(|tag| !tag.contains('-')).map(str::to_owned))
+}
+
+fn git(dir: &Path) -> Command {
+    let mut git = Command::new("git");
+    git.current_dir(dir);
+    git
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "interop: needs git"]
+    fn finds_latest_release_before_head() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let run =
+            |args: &str| report::quiet(git(dir.path()).env("GIT_CONFIG_GLOBAL", "/dev/null").args(args.split(' ')));
+        assert_eq!(latest_release(dir.path())?, None);
+        run("init")?;
+        for tag in ["v0.9.0", "v0.10.0", "v0.11.0-rc1", "v0.11.0"] {
+            run("-c user.name=test -c user.email=test@example.org commit --allow-empty -m release")?;
+            run(&format!("tag {tag}"))?;
+        }
+        assert_eq!(latest_release(dir.path())?.as_deref(), Some("v0.10.0"));
+        Ok(())
+    }
 }

@@ -5,17 +5,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde::Deserialize;
 
-use crate::{go_tool, places, report};
+use crate::{places, report};
 
-/// The name by which a user knows it.
-pub(crate) const NAME: &str = "spire";
-const VERSION: &str = "1.15.3";
+pub(crate) const VERSION: &str = "1.15.3";
 /// Of its sources, as Go computes it. Its go.sum pins everything else.
 const SUM: &str = "h1:z1h9DOYWtPdPQiKL2F+BShzfTq0k235tdROg0WRo8S8=";
-const PROGRAMS: [&str; 2] = ["spire-server", "spire-agent"];
+pub(crate) const PROGRAMS: [&str; 2] = ["spire-server", "spire-agent"];
 /// The plugins that the configurations in tests/spire name.
 const PLUGINS: [&str; 4] = ["disk", "jointoken", "memory", "unix"];
 
@@ -27,46 +25,27 @@ struct Module {
     sum: String,
 }
 
-/// The folder of the programs, if both are there. The tests look at the same place.
-pub(crate) fn find() -> Option<PathBuf> {
-    let folder = folder().ok()?;
-    PROGRAMS.iter().all(|program| folder.join(program).is_file()).then_some(folder)
-}
-
-/// Builds them if one is missing.
-pub(crate) fn install() -> anyhow::Result<()> {
-    if find().is_some() {
-        return Ok(());
-    }
-    build().with_context(|| go_tool::not_built(NAME, VERSION))
-}
-
-fn build() -> anyhow::Result<()> {
-    let folder = folder()?;
-    let source = folder.join("source");
-    fs::create_dir_all(&folder)?;
+/// Builds the server and the agent into `dir/bin`.
+pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
+    let (source, bin) = (dir.join("source"), dir.join("bin"));
+    fs::create_dir_all(&bin)?;
     unpack(&source)?;
     for part in ["server", "agent"] {
         slim(&source.join("pkg").join(part).join("catalog"))?;
     }
-    let mut build = go_tool::go()?;
-    build.args(["build", "-mod=readonly", "-trimpath", "-ldflags", "-s -w", "-o"]).arg(&folder);
+    let mut build = places::go("build")?;
+    build.args(["-mod=readonly", "-o"]).arg(bin);
     build.args(PROGRAMS.map(|program| format!("./cmd/{program}"))).current_dir(&source);
-    // Its database is in C, and takes a minute less to compile.
-    build.env("CGO_CFLAGS", "-O0");
-    report::command(&format!("building {NAME} {VERSION} (once, a few minutes)"), &mut build)?;
+    report::command(&format!("building spire {version} (a few minutes)"), &mut build)?;
     Ok(fs::remove_dir_all(source)?)
 }
 
 /// Puts the sources into a folder where they can be changed.
 fn unpack(source: &Path) -> anyhow::Result<()> {
-    let mut download = go_tool::go()?;
-    download.args(["mod", "download", "-json", &format!("github.com/spiffe/spire@v{VERSION}")]);
+    let mut download = places::go("mod")?;
+    download.args(["download", "-json", &format!("github.com/spiffe/spire@v{VERSION}")]);
     let module: Module = serde_json::from_str(&report::quiet(&mut download)?)?;
     ensure!(module.sum == SUM, "its sources are not those that are expected: {} instead of {SUM}", module.sum);
-    if source.exists() {
-        fs::remove_dir_all(source)?;
-    }
     report::quiet(Command::new("cp").args(["-r", "--no-preserve=mode"]).arg(module.dir).arg(source)).map(drop)
 }
 
@@ -94,10 +73,6 @@ fn plugin(line: &str) -> Option<&str> {
     let (_, kind_and_name) = path.split_once("/plugin/")?;
     let (_, name) = kind_and_name.split_once('/')?;
     Some(if renamed.is_empty() { name } else { renamed.trim() })
-}
-
-fn folder() -> anyhow::Result<PathBuf> {
-    Ok(places::cache_dir()?.join("tools").join(format!("{NAME}-{VERSION}")))
 }
 
 #[cfg(test)]

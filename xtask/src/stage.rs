@@ -1,96 +1,58 @@
-//! Builds what the lab runs.
+//! Tells tests and `nova-lab` where the installed tools are, through `PATH` and `NOVA_STAGE`.
 
+use std::ffi::OsString;
+use std::fs;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
-use serde::Serialize;
+use serde_json::json;
 
-use crate::tools::Need;
-use crate::{places, previous, report, setup, spire};
+use crate::pinned::{KUBERNETES, SPIRE, VHOST};
+use crate::tools::{TOOLS, Tool};
+use crate::{apt, places};
 
-/// Arguments of `cargo xtask stage`.
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    /// What the guests will be
-    #[arg(long, value_enum, default_value = "process")]
-    guest: Guest,
-    /// Optimised binaries, which take many minutes to build
-    #[arg(long)]
-    release: bool,
+/// Builds besides the current one. Only the slowest tests use them.
+#[derive(Default)]
+pub(crate) struct Stage {
+    /// The supervisor of the latest release.
+    pub(crate) previous: Option<PathBuf>,
+    /// Directory of optimized binaries.
+    pub(crate) optimized: Option<PathBuf>,
 }
 
-/// What a guest is.
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Guest {
-    /// QEMU, without a network device
-    Microvm,
-    /// Processes in namespaces, without root
-    Process,
+impl Stage {
+    /// Returns the environment variables. `NOVA_STAGE` is the JSON form of `nova_tests::lab::stage::Stage`.
+    pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
+        let (kernel, modules) = apt::kernel().unzip();
+        let kubernetes = KUBERNETES.find().zip(apt::node());
+        let stage = json!({
+            "qemu": places::find("qemu-system-x86_64"),
+            "kernel": kernel,
+            "modules": modules,
+            "vhost_device_vsock": VHOST.find().map(|dir| dir.join(VHOST.name)),
+            "spire": SPIRE.find(),
+            "kubernetes": kubernetes.map(|(programs, packages)| json!({"programs": programs, "packages": packages})),
+            "previous": self.previous,
+            "optimized": self.optimized,
+        });
+        let path = std::env::join_paths([link_tools()?].into_iter().chain(places::search_path()))?;
+        let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
+        env.extend(places::GO_ENV.map(|(name, value)| (name, value.into())));
+        Ok(env)
+    }
 }
 
-impl Guest {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Microvm => "microvm",
-            Self::Process => "process",
+/// Links the pinned programs into one directory. A whole conda prefix on `PATH` would shadow system programs.
+fn link_tools() -> anyhow::Result<PathBuf> {
+    let links = places::work_dir("bin")?;
+    for (_, tool) in TOOLS {
+        let Tool::Cached(tool) = tool else { continue };
+        let Some(dir) = tool.find().filter(|dir| *dir != links) else { continue };
+        for program in tool.programs {
+            // Replaced atomically, because another run may be using the link.
+            let new = links.join(format!(".{}", std::process::id()));
+            std::os::unix::fs::symlink(dir.join(program), &new)?;
+            fs::rename(new, links.join(program))?;
         }
     }
-}
-
-/// What the lab needs to know. `nova-lab` reads it as JSON.
-#[derive(Debug, Serialize)]
-pub(crate) struct Stage {
-    /// Folder of our binaries, for the host and for guests: a virtual machine's image has their libraries as well.
-    pub(crate) bins: PathBuf,
-    /// What virtual machines need besides; absent for process guests.
-    #[serde(flatten)]
-    pub(crate) vm: Option<setup::VmTools>,
-    /// Folder of SPIRE's server and agent, if they are built.
-    pub(crate) spire: Option<PathBuf>,
-    /// An earlier build of the supervisor, if it is there.
-    pub(crate) previous: Option<PathBuf>,
-    /// What a Kubernetes node is made of, if it is there.
-    pub(crate) kubernetes: Option<setup::NodeTools>,
-}
-
-pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let mut stage = prepare(args.guest, false)?;
-    if args.release {
-        stage.bins = optimised()?;
-    }
-    println!("{}", serde_json::to_string(&stage)?);
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Installs and builds everything for guests of that kind, and SPIRE if it is wanted.
-pub(crate) fn prepare(guest: Guest, with_spire: bool) -> anyhow::Result<Stage> {
-    let needs = match guest {
-        Guest::Microvm => vec![Need::Lab, Need::Microvm],
-        Guest::Process => vec![Need::Lab],
-    };
-    setup::install(&needs)?;
-    if with_spire {
-        // Only now: nobody should wait minutes to read that something else is missing.
-        setup::install(&[Need::Spire])?;
-    }
-    build(guest)
-}
-
-/// Builds everything for guests of that kind, whose tools are there.
-pub(crate) fn build(guest: Guest) -> anyhow::Result<Stage> {
-    let mut build = places::cargo();
-    // All of them, as the tests do: another choice would have other features, and compile the libraries again.
-    build.args(["build", "--workspace", "--bins"]);
-    report::command("building the supervisor, novalet-ref and the lab", &mut build)?;
-    let vm = if guest == Guest::Microvm { Some(setup::vm_tools()?) } else { None };
-    let bins = places::target_dir()?.join("debug");
-    Ok(Stage { bins, vm, spire: spire::find(), previous: previous::find(), kubernetes: setup::node_tools() })
-}
-
-/// Builds optimised binaries and returns their folder.
-fn optimised() -> anyhow::Result<PathBuf> {
-    let mut build = places::cargo();
-    build.args(["build", "--workspace", "--bins", "--release"]);
-    report::command("building them optimised (many minutes when they are new)", &mut build)?;
-    Ok(places::target_dir()?.join("release"))
+    Ok(links)
 }

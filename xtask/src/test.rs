@@ -1,170 +1,205 @@
-//! `cargo xtask test`: every suite of the workspace, added up into one line.
+//! `cargo xtask test`: builds once, decides which groups can run, installs their tools and runs them.
+//!
+//! See `docs/testing.md`.
 
-use std::io::{BufRead, BufReader};
-use std::process::{ExitCode, Stdio};
-use std::time::Instant;
+mod group;
+mod list;
+mod runner;
+mod summary;
 
-use anyhow::Context;
+use std::process::ExitCode;
 
-use crate::stage::{self, Guest};
+use anyhow::{anyhow, ensure};
+
+use self::group::{GROUPS, Group, Host, Tier};
+use self::list::Test;
+use self::runner::Runner;
+use self::summary::Summary;
+use crate::pinned::NEXTEST;
+use crate::stage::Stage;
 use crate::tools::Need;
-use crate::{places, setup};
+use crate::{fuzz, lint, places, previous, report, setup};
+
+/// Duration of each fuzz target in `--all`.
+const FUZZ_SECONDS: u64 = 10;
 
 /// Arguments of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Highest tier to run: 0 Rust and a C compiler are enough, and nothing is installed; 1 rootless guests, 2 namespaces as root,
-    /// 3 microVMs, 4 a node in a virtual machine, which takes minutes
-    #[arg(long, default_value_t = 3)]
-    tier: u8,
-    /// Passed on to the test binaries, for instance a part of a test's name
-    filter: Option<String>,
+    /// Also lints, third-party software, stress and VMs
+    #[arg(long)]
+    ci: bool,
+    /// Everything, including mutations and fuzzing
+    #[arg(long)]
+    all: bool,
+    /// Run only these groups (see docs/testing.md)
+    #[arg(long, value_delimiter = ',', value_parser = Group::named)]
+    group: Vec<&'static Group>,
+    /// Run the test binaries as `cargo test` does
+    #[arg(long)]
+    no_nextest: bool,
+    /// Print the summary as JSON
+    #[arg(long)]
+    json: bool,
+    /// Run only tests whose name contains one of these strings
+    filter: Vec<String>,
 }
 
-/// How a line of a test starts that says why the test could not run here.
-const SKIPPED: &str = "SKIPPED:";
+impl Args {
+    fn tier(&self) -> Tier {
+        let flags =
+            [(self.ci, Tier::Ci), (self.all, Tier::All)].into_iter().filter_map(|(set, tier)| set.then_some(tier));
+        flags.chain(self.group.iter().map(|group| group.tier)).max().unwrap_or(Tier::Default)
+    }
 
-/// What is tested, as arguments of `cargo test`: everything, and then the engine that only some builds have.
-const SUITES: [&[&str]; 3] = [
-    &["--workspace"],
-    &["-p", "nova-policy", "--features", "wasm", "--test", "opa"],
-    &["-p", "nova-policy", "--features", "wasm", "--lib", "wasm"],
-];
-
-/// What the suites counted.
-#[derive(Debug, Default, PartialEq, Eq, Clone, Copy)]
-struct Count {
-    passed: i32,
-    failed: i32,
-    skipped: i32,
+    fn matches(&self, test: &Test) -> bool {
+        (self.group.is_empty() || self.group.contains(&test.group))
+            && (self.filter.is_empty() || self.filter.iter().any(|part| test.name.contains(part)))
+    }
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let start = Instant::now();
-    let needs = needs(args.tier, nix::unistd::geteuid().is_root());
-    let missing = install(&needs);
-    if args.tier >= 1 {
-        // Built here and once, so that no suite waits for it in silence.
-        let microvms = needs.contains(&Need::Microvm) && setup::has(Need::Microvm);
-        stage::build(if microvms { Guest::Microvm } else { Guest::Process })?;
+    let mut summary = Summary::default();
+    if let Err(error) = run_phases(args, &mut summary) {
+        summary.fail("test run", &error);
     }
-    let mut count = Count::default();
-    for suite in SUITES {
-        cargo_test(args, suite, &mut count)?;
-    }
-    if std::env::var_os("NOVA_CI").is_some() {
-        count.failed += missing;
-    }
-    eprintln!("all suites: {:.0} s", start.elapsed().as_secs_f64());
-    println!("{} passed, {} failed, {} skipped", count.passed, count.failed, count.skipped);
-    Ok(if count.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!("{}", if args.json { serde_json::to_string(&summary)? } else { summary.to_string() });
+    Ok(if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// What the tools of these tests are for. Virtual machines and Kubernetes nodes need root.
-fn needs(tier: u8, root: bool) -> Vec<Need> {
-    if tier == 0 {
-        return Vec::new();
+fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
+    let (tier, unfiltered) = (args.tier(), args.group.is_empty() && args.filter.is_empty());
+    if unfiltered && tier >= Tier::Ci {
+        summary.phase("lints", |summary| lint::CHECKS.iter().for_each(|(name, check)| summary.check(name, check())));
     }
-    let mut needs = vec![Need::Lab, Need::Tests, Need::Spire, Need::Upgrade, Need::Switch];
-    needs.extend((tier >= 2 && root).then_some(Need::Kubernetes));
-    needs.extend((tier >= 3 && root).then_some(Need::Microvm));
-    needs
-}
+    let cargo_args: &[&str] = if tier >= Tier::Ci { &["--workspace", lint::WASM] } else { &["--workspace"] };
+    let all = summary.phase("build", |_| list::build(cargo_args))?;
+    let (selected, nextest) = summary.phase("tools", |summary| {
+        let fallback = |error: &_| eprintln!("{error:#}\nrunning as `cargo test` does, without per-test timeouts");
+        let nextest = if args.no_nextest { None } else { NEXTEST.program().inspect_err(fallback).ok() };
+        (select(args, &all, summary), nextest)
+    });
+    ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
 
-/// Installs and builds what is missing, and says what cannot be had. Returns how many that are.
-fn install(needs: &[Need]) -> i32 {
-    let failures = setup::provide(needs);
-    for failure in &failures {
-        eprintln!("{failure:#}");
+    let stage =
+        if tier == Tier::All { summary.phase("other builds", |_| other_builds(&selected))? } else { Stage::default() };
+    let mut runner = Runner { all: &all, cargo_args, env: stage.env()? };
+    if tier < Tier::All && std::env::var_os("PROPTEST_RNG_SEED").is_none() {
+        // A change must not be blocked by a counterexample that has nothing to do with it. `--all` explores.
+        runner.env.push(("PROPTEST_RNG_SEED", "1".into()));
     }
-    if !failures.is_empty() {
-        eprintln!("tests that need what is missing are skipped and named; where NOVA_CI is set they fail");
+    // The mutations share one build, so they run in one process.
+    let (mutations, tests): (Vec<_>, Vec<_>) = selected.into_iter().partition(|test| test.group.name == "mutations");
+    summary.phase("tests", |summary| match &nextest {
+        Some(nextest) if !tests.is_empty() => runner.nextest(nextest, &tests, summary),
+        _ => runner.libtest(&tests, summary),
+    })?;
+    if unfiltered && tier >= Tier::Ci {
+        summary.phase("doctests", |summary| runner.doctests(summary))?;
     }
-    i32::try_from(failures.len()).unwrap_or(i32::MAX)
-}
-
-/// Runs a suite and adds what it counts.
-fn cargo_test(args: &Args, suite: &[&str], count: &mut Count) -> anyhow::Result<()> {
-    let mut cargo = places::cargo();
-    cargo.arg("test").args(suite).arg("--no-fail-fast").env("NOVA_TIER", args.tier.to_string());
-    if std::env::var_os("RUST_TEST_THREADS").is_none() {
-        // Most tests wait for something most of the time.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        cargo.env("RUST_TEST_THREADS", (3 * cores).to_string());
+    if !mutations.is_empty() {
+        summary.phase("mutations", |summary| runner.libtest(&mutations, summary))?;
     }
-    if let Some(filter) = &args.filter {
-        cargo.arg(filter);
-    }
-    // The output of tests that passed is where a test says that it was skipped.
-    cargo.args(["--", "--show-output"]);
-    let mut child = cargo.stdout(Stdio::piped()).spawn().context("cargo test")?;
-    let failed = count.failed;
-    let mut quiet = false;
-    for line in BufReader::new(child.stdout.take().context("cargo's output")?).lines() {
-        let line = line?;
-        quiet = match line.as_str() {
-            "successes:" => true,
-            "failures:" => false,
-            other => quiet && !other.starts_with("test result: "),
-        };
-        if !quiet || line.starts_with(SKIPPED) {
-            println!("{line}");
+    if unfiltered {
+        let targets = fuzz::targets()?;
+        if tier < Tier::Ci {
+            summary.group("opa-wasm", None, status(Tier::Ci, tier));
         }
-        add(count, &line);
-    }
-    if !child.wait()?.success() && count.failed == failed {
-        // Something ended without a count: a suite that does not compile or was killed.
-        count.failed += 1;
+        summary.group("lints", lint::CHECKS.len(), status(Tier::Ci, tier));
+        summary.group("fuzz", targets.len(), status(Tier::All, tier));
+        if tier == Tier::All {
+            summary.phase("fuzz", |summary| run_fuzzers(&targets, summary))?;
+        }
     }
     Ok(())
 }
 
-/// Adds a line like `test result: ok. 5 passed; 0 failed; 1 ignored; ...`, or one that says that a test, which libtest then
-/// counts as passed, could not run here.
-fn add(count: &mut Count, line: &str) {
-    if line.starts_with(SKIPPED) {
-        count.skipped += 1;
-        // Below zero until the line with its suite's result comes.
-        count.passed -= 1;
+/// Installs the tools of the requested groups and returns the tests that this machine can run.
+fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Test> {
+    let tier = args.tier();
+    let count = |group| all.iter().filter(|test| test.group == group && args.matches(test)).count();
+    let groups = || GROUPS.iter().filter(|group| count(*group) > 0);
+    let check_host = |group: &Group| group.host.iter().try_for_each(Host::check);
+    let possible = groups().filter(|group| group.tier <= tier && check_host(group).is_ok());
+    let needs: Vec<Need> = possible.flat_map(|group| group.tools).copied().collect();
+    match setup::install(&needs) {
+        Err(error) if tier >= Tier::Ci => summary.fail("tool installation", &error),
+        Err(error) => eprintln!("{error:#}"),
+        Ok(()) => {}
     }
-    let Some((_, numbers)) = line.strip_prefix("test result: ").and_then(|rest| rest.split_once(". ")) else { return };
-    for part in numbers.split("; ") {
-        match part.split_once(' ') {
-            Some((number, "passed")) => count.passed += number.parse().unwrap_or(0),
-            Some((number, "failed")) => count.failed += number.parse().unwrap_or(0),
-            Some((number, "ignored")) => count.skipped += number.parse().unwrap_or(0),
-            _ => {}
+    let mut runnable = Vec::new();
+    for group in groups() {
+        if group.tier > tier {
+            summary.group(group.name, count(group), status(group.tier, tier));
+        } else if let Err(reason) = check_host(group).and_then(|()| setup::check(group.tools)) {
+            summary.group(group.name, count(group), format!("skipped: {reason}"));
+            summary.skipped += count(group);
+            // CI must not turn green by losing a prerequisite. It cannot choose its host, though.
+            if tier == Tier::All || (tier == Tier::Ci && !["kernel", "host-net"].contains(&group.name)) {
+                summary.fail(&format!("prerequisites of group {}", group.name), &reason);
+            }
+        } else {
+            summary.group(group.name, count(group), status(group.tier, tier));
+            runnable.push(group);
         }
     }
+    all.iter().filter(|test| runnable.contains(&test.group) && args.matches(test)).collect()
+}
+
+fn status(required: Tier, requested: Tier) -> &'static str {
+    match required {
+        _ if required <= requested => "selected",
+        Tier::All => "left out: use --all",
+        _ => "left out: use --ci",
+    }
+}
+
+fn other_builds(selected: &[&Test]) -> anyhow::Result<Stage> {
+    let has = |group| selected.iter().any(|test| test.group.name == group);
+    let mut stage = Stage::default();
+    if has("long") {
+        stage.previous = previous::build()?;
+    }
+    if has("node-vm") {
+        // Debug builds are too slow under nested emulation.
+        report::command(
+            "building with --release",
+            places::cargo().args(["build", "--workspace", "--bins", "--release"]),
+        )?;
+        stage.optimized = Some(places::target_dir()?.join("release"));
+    }
+    Ok(stage)
+}
+
+fn run_fuzzers(targets: &[String], summary: &mut Summary) -> anyhow::Result<()> {
+    for outcome in fuzz::run_targets(targets, FUZZ_SECONDS)? {
+        let result = outcome.finding.map_or(Ok(()), |input| Err(anyhow!("fails on {}", input.display())));
+        summary.check(&format!("fuzz target {}", outcome.target), result);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::TOOLS;
+    use crate::tools::{TOOLS, Tool};
 
-    #[test]
-    fn everything_that_a_test_may_look_for_is_installed_before() {
-        assert!(needs(0, true).is_empty(), "what is there is used, and nothing installed");
-        let of_users = [Need::Lab, Need::Tests, Need::Spire, Need::Upgrade, Need::Switch];
-        assert!(needs(3, false) == of_users, "users have no virtual machines");
-        assert!(needs(3, true) == [of_users.as_slice(), &[Need::Kubernetes, Need::Microvm]].concat());
-        let only_measured = TOOLS.iter().filter(|(need, _)| !needs(3, true).contains(need));
-        assert!(only_measured.clone().all(|(need, _)| *need == Need::Bench));
+    fn is_needed(needs: &[Need], tier: Tier) -> bool {
+        GROUPS.iter().any(|group| group.tier <= tier && needs.iter().any(|need| group.tools.contains(need)))
     }
 
     #[test]
-    fn results_of_all_suites_are_added_and_other_lines_are_not() {
-        let mut count = Count::default();
-        for line in [
-            "SKIPPED: no kernel",
-            "test result: ok. 5 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.01s",
-            "test a ... ok",
-            "SKIPPED: no qemu",
-            "test result: FAILED. 2 passed; 3 failed; 0 ignored; 0 measured; 0 filtered out; finished in 1.20s",
-        ] {
-            add(&mut count, line);
+    fn ci_installs_every_test_tool() {
+        for (needs, tool) in TOOLS {
+            assert!(is_needed(needs, Tier::Ci) || **needs == [Need::Bench], "no group needs {}", tool.name());
         }
-        assert_eq!(count, Count { passed: 5, failed: 3, skipped: 3 });
+    }
+
+    #[test]
+    fn default_tier_needs_no_root_go_or_conda() {
+        assert!(GROUPS.iter().all(|group| group.tier > Tier::Default || !group.host.contains(&Host::Root)));
+        for (needs, tool) in TOOLS {
+            assert!(!is_needed(needs, Tier::Default) || matches!(tool, Tool::Package(..)), "{}", tool.name());
+        }
     }
 }

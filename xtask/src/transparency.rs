@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 
+use crate::stage::Stage;
 use crate::tools::Need;
 use crate::{places, setup};
 
@@ -19,9 +20,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    setup::install(&[Need::Lab, Need::Tests])?;
+    setup::install(&[Need::Namespaces, Need::Lab, Need::Interop])?;
     let mut cargo = places::cargo();
-    cargo.args(["test", "--quiet", "--workspace", "--test", "transparency", "--", "--all"]).args(&args.only);
+    cargo.args(["test", "--quiet", "--workspace", "--test", "transparency", "--", "--table"]).args(&args.only);
+    cargo.envs(Stage::default().env()?);
     let status = cargo.args(args.json.then_some("--json")).status().context("cargo test")?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

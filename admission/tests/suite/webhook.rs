@@ -80,7 +80,8 @@ fn a_new_certificate_is_served_without_a_restart_and_a_bad_one_changes_nothing()
 #[test]
 fn it_ends_when_it_is_told_to_and_does_not_start_without_a_certificate() {
     let mut webhook = Webhook::start();
-    let told = Command::new("kill").arg(webhook.process.0.id().to_string()).status().expect("kill");
+    let told =
+        Command::new("sh").args(["-c", "kill $0"]).arg(webhook.process.0.id().to_string()).status().expect("kill");
     assert!(told.success());
     assert!(webhook.process.0.wait().expect("it ends").success());
     let output = program().args(["serve", "--certificate", "/none", "--key", "/none"]).output().expect("it starts");

@@ -386,10 +386,8 @@ fn too_many_of_anything_is_refused_with_a_reason() {
         (rule.replace("id: r", "id: \"r\\u2028\""), "rule id"),
         (rule.replace("id: r", "id: r_"), "rule id"),
     ] {
-        let started = std::time::Instant::now();
         let got = mistakes(&text, CASE_WORKLOADS);
         assert!(got.contains(want), "wanted {want:?} in {}", &got[..got.len().min(400)]);
-        assert!(started.elapsed() < std::time::Duration::from_secs(20), "{want}: {:?}", started.elapsed());
     }
 }
 

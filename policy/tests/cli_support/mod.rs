@@ -1,5 +1,4 @@
 //! What the tests of the command line share.
-#![allow(dead_code, reason = "each test binary uses its own part of it")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

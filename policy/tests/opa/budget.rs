@@ -1,13 +1,12 @@
 //! Policies that mean harm, compiled by real OPA: they are stopped, they deny, and the next decision has a new machine.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use nova_policy::publish::Evaluation;
 use nova_policy::{Evaluator, NodeData, Policy};
 
-use crate::opa;
-use crate::worlds::{NOW, Signer, data};
+use super::process;
+use super::worlds::{NOW, Signer, data};
 
 /// One module for all kinds of harm, chosen by the source: compiling one takes seconds in a debug build.
 const HARM: &str = r#"package nova.authz
@@ -74,19 +73,18 @@ fn denies(policy: &Policy, good: &Policy) {
     };
     let mut evaluator = Evaluator::new();
     for kind in KINDS.iter().chain(&KINDS) {
-        let start = Instant::now();
         let got = evaluator.decide(policy, &ask(kind));
         assert_eq!((got.allow, got.reason.as_str()), (false, "engine_error"), "{}: {kind}", policy.engine_name());
-        assert!(start.elapsed() < Duration::from_secs(20), "{:?}: {kind}", start.elapsed());
         assert!(evaluator.decide(good, &ask("x")).allow);
     }
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn policies_that_loop_fill_memory_abort_or_answer_nonsense_deny() {
     let good = Signer::new().policy(&node_data(), Evaluation::Rego);
     denies(&load(&files(HARM, None)).expect("it loads"), &good);
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     denies(&load(&files(HARM, Some(compiled(&program, "a.rego", HARM)))).expect("it loads"), &good);
 }
 
@@ -99,7 +97,7 @@ pub(crate) fn compiled(program: &std::path::Path, name: &str, rego: &str) -> Vec
     let dir = tempfile::tempdir().expect("temp dir");
     std::fs::write(dir.path().join(name), rego).expect("write");
     let build = ["build", "-t", "wasm", "-e", "nova/authz/decision", "-o", "b.tar.gz", name];
-    opa::run(program, dir.path(), &build).expect("OPA compiles it");
+    process::run(program, dir.path(), &build).expect("OPA compiles it");
     let bundle = std::fs::File::open(dir.path().join("b.tar.gz")).expect("a bundle");
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bundle));
     for entry in archive.entries().expect("entries") {

@@ -10,9 +10,9 @@ use nova_policy::bundle::{KeyPair, VerifyKeys};
 use nova_policy::publish::Evaluation;
 use nova_policy::{Evaluator, Input, NodeData, Policy, VerifyOptions, verify};
 
-use crate::opa::client::Remote;
-use crate::opa::{self, Server};
-use crate::worlds::{NOW, REGO, Signer, data, options};
+use super::process::client::Remote;
+use super::process::{self, Server};
+use super::worlds::{NOW, REGO, Signer, data, options};
 
 const RULES: &str = include_str!("../data/decision-rules.yaml");
 const WORKLOADS: &str = include_str!("../data/decision-workloads.yaml");
@@ -58,8 +58,9 @@ fn verifying<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_verifies_and_runs_our_bundles_and_refuses_changed_ones() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     let data = node_data();
     for pair in pairs() {
         let dir = tempfile::tempdir().expect("temp dir");
@@ -73,7 +74,7 @@ fn real_opa_verifies_and_runs_our_bundles_and_refuses_changed_ones() {
         let verifies = |file: &str, scope: &str| {
             let mut arguments = vec!["build", "-b", file, "-o", "out.tar.gz"];
             arguments.extend(verifying(&pair, scope));
-            opa::run(&program, at, &arguments)
+            process::run(&program, at, &arguments)
         };
         verifies("ours.tar.gz", SCOPE).expect(pair.algorithm);
         verifies("wasm.tar.gz", SCOPE).expect(pair.algorithm);
@@ -124,13 +125,14 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_inspects_our_bundles() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     let dir = tempfile::tempdir().expect("temp dir");
     for (evaluation, wasm) in [(Evaluation::Rego, false), (Evaluation::Wasm, true)] {
         let bundle = Signer::new().bundle(&node_data(), evaluation);
         std::fs::write(dir.path().join("ours.tar.gz"), bundle).expect("write");
-        let text = opa::run(&program, dir.path(), &["inspect", "ours.tar.gz", "-f", "json"]).expect("OPA reads it");
+        let text = process::run(&program, dir.path(), &["inspect", "ours.tar.gz", "-f", "json"]).expect("OPA reads it");
         let seen: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(seen["manifest"]["revision"], "node-1@1");
         assert_eq!(seen["manifest"]["roots"], serde_json::json!(["nova"]));
@@ -164,8 +166,9 @@ fn decides(policy: &Policy) {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn we_verify_and_run_what_real_opa_built_and_signed() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     for pair in pairs() {
         let dir = tempfile::tempdir().expect("temp dir");
         let at = dir.path();
@@ -176,7 +179,7 @@ fn we_verify_and_run_what_real_opa_built_and_signed() {
         let source = at.join("source");
         let run = |first: &[&str]| {
             let arguments: Vec<&str> = first.iter().chain(&signing).copied().collect();
-            opa::run(&program, &source, &arguments).unwrap_or_else(|why| panic!("{}: {why}", pair.algorithm));
+            process::run(&program, &source, &arguments).unwrap_or_else(|why| panic!("{}: {why}", pair.algorithm));
         };
         run(&["build", "-b", ".", "-o", "../rego.tar.gz"]);
         run(&["build", "-b", ".", "-t", "wasm", "-e", "nova/authz/decision", "-o", "../wasm.tar.gz"]);

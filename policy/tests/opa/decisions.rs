@@ -7,9 +7,9 @@ use nova_policy::{Evaluator, Input, Policy, explain};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::opa::client::Remote;
-use crate::worlds::{REGO, data};
-use crate::{opa, worlds};
+use super::process::client::Remote;
+use super::worlds::{REGO, data};
+use super::{process, worlds};
 
 #[derive(Deserialize)]
 struct World {
@@ -93,12 +93,13 @@ fn every_engine_gives_the_answer_of_the_vectors() {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_gives_the_answer_of_the_vectors() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     for world in worlds() {
         let policies = compiled(&world);
         let dir = tempfile::tempdir().expect("temp dir");
-        let server = opa::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+        let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
         server.client().put_data("nova", &policies.data).expect("OPA takes the data");
         let remote = policies.rego.with_engine(Remote::new(&server.socket));
         assert_eq!(remote.engine_name(), "opa-server");
@@ -108,7 +109,7 @@ fn real_opa_gives_the_answer_of_the_vectors() {
 }
 
 /// The rules that OPA itself finds at a place of the policy: `candidates` is a set of rules, the others are rules by rank.
-fn rules_at(server: &opa::Server, place: &str, input: &Value) -> BTreeSet<String> {
+fn rules_at(server: &process::Server, place: &str, input: &Value) -> BTreeSet<String> {
     let found: Option<Value> = server.client().ask_at(&format!("nova/authz/{place}"), input).expect("OPA answers");
     let id = |rule: &Value| rule["id"].as_str().expect("a rule has an id").to_owned();
     match found {
@@ -124,13 +125,14 @@ fn explained(explanation: &Explanation, which: fn(&nova_policy::explain::Conside
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_agrees_with_every_explanation_in_the_vectors() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     let mut explanations = 0;
     for world in worlds() {
         let policies = compiled(&world);
         let dir = tempfile::tempdir().expect("temp dir");
-        let server = opa::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+        let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
         server.client().put_data("nova", &policies.data).expect("OPA takes the data");
         let mut real = (policies.rego.with_engine(Remote::new(&server.socket)), Evaluator::new());
         for case in &world.cases {

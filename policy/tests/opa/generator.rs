@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use nova_policy::{Decision, Evaluator, Input, explain};
 
-use crate::opa;
-use crate::opa::client::Remote;
-use crate::random_inputs::input;
-use crate::random_rules::{rules, workloads};
-use crate::worlds::{REGO, World, data};
+use super::process;
+use super::process::client::Remote;
+use super::random_inputs::input;
+use super::random_rules::{rules, workloads};
+use super::worlds::{REGO, World, data};
 
 /// Inputs that real OPA is asked.
 const INPUTS: usize = 10_000;
@@ -76,10 +76,11 @@ fn the_engines_agree_on_random_rules_and_hostile_peers() {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_agrees_on_ten_thousand_random_inputs() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     let dir = tempfile::tempdir().expect("temp dir");
-    let server = opa::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+    let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
     let real = |world: &World, batch: &[Input]| {
         server.client().put_data("nova", &world.data).expect("OPA takes the data");
         let remote = world.rego.with_engine(Remote::new(&server.socket));

@@ -3,7 +3,7 @@
 use nova_policy::Input;
 use serde_json::{Value, json};
 
-use crate::generator::Random;
+use super::generator::Random;
 
 const HOSTS: [&str; 21] = [
     "w0.t.nova",

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::generator::Random;
+use super::generator::Random;
 
 /// The table of all rule sets.
 pub(crate) fn workloads() -> String {

@@ -3,8 +3,8 @@
 use aws_lc_rs::digest;
 use nova_policy::publish::{Evaluation, REGO, WASM};
 
-use crate::worlds::{Signer, data};
-use crate::{budget, opa};
+use super::worlds::{Signer, data};
+use super::{budget, process};
 
 #[test]
 fn the_wasm_was_made_of_this_rego() {
@@ -15,8 +15,9 @@ fn the_wasm_was_made_of_this_rego() {
 }
 
 #[test]
+#[ignore = "interop: needs OPA"]
 fn real_opa_makes_the_same_wasm_again() {
-    let Some(program) = opa::program() else { return };
+    let program = process::program();
     let made = budget::compiled(&program, "authz.rego", REGO);
     assert!(made == WASM, "policy.wasm is not what OPA makes of authz.rego; run: cargo xtask policy-wasm");
 }

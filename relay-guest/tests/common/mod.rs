@@ -1,7 +1,5 @@
 //! A real nova-relay over the Unix link, with the test as its host and as its app. Everything blocks with a time-out.
 
-#![allow(dead_code, reason = "each test binary uses a part of it")]
-
 #[path = "../../../tests/harness/src/free_port.rs"]
 #[allow(unreachable_pub, reason = "the harness hands it on")]
 mod free_port;
@@ -240,12 +238,9 @@ pub(crate) fn read_exact(mut stream: impl Read, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Whether the kernel can refuse descriptors: Linux 6.16.
-pub(crate) fn can_refuse_descriptors() -> bool {
-    let kernel = rustix::system::uname();
-    let release = kernel.release().to_string_lossy();
-    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(6), Some(16))
+/// Returns the full name of the running test, for `--exact`. libtest names the test's thread after it.
+pub(crate) fn test_name() -> String {
+    std::thread::current().name().expect("called on the test's thread").to_owned()
 }
 
 /// Polls until `probe` gives a value.

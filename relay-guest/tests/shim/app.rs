@@ -11,7 +11,8 @@ use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::unistd::{Pid, getsid};
 
-use crate::sys;
+use super::sys;
+use super::world::own_program;
 
 /// Set in the copy of the test binary that is the app.
 const APP: &str = "NOVA_TEST_APP";
@@ -26,7 +27,9 @@ pub(crate) struct App {
 }
 
 impl App {
+    /// Spawns `command`, whose last word must be the test binary.
     pub(crate) fn start(mut command: Command) -> Self {
+        command.args(["--exact", "shim::app::plays_the_app", "--include-ignored", "--nocapture"]);
         let mut child =
             command.env(APP, "1").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("nova-shim starts");
         let to = child.stdin.take().expect("a pipe");
@@ -55,11 +58,20 @@ impl Drop for App {
     }
 }
 
+/// Checks the app without the shim, so that the other tests can attribute a denial to the shim. Also the app's entry point.
 #[test]
 fn plays_the_app() {
-    if std::env::var_os(APP).is_none() {
-        return;
+    if std::env::var_os(APP).is_some() {
+        return serve_commands();
     }
+    let mut app = App::start(Command::new(own_program()));
+    assert_eq!(app.ask("session"), 0);
+    assert_eq!(app.ask("start /bin/true"), 0);
+    assert_eq!(app.ask("read /dev/null"), 0);
+    assert_eq!(app.ask("read /no/such/file"), Errno::ENOENT as i32);
+}
+
+fn serve_commands() {
     for line in std::io::stdin().lines() {
         let line = line.expect("text");
         let (what, path) = line.split_once(' ').unwrap_or((line.as_str(), ""));

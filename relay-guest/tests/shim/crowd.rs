@@ -4,15 +4,13 @@ use std::io::{ErrorKind, Read};
 
 use nix::unistd::geteuid;
 
-use crate::common::{can_refuse_descriptors, eventually};
-use crate::world::World;
+use super::world::World;
+use crate::common::eventually;
 
 #[test]
+#[ignore = "root: needs root"]
 fn silent_connections_of_one_user_hold_up_no_start_of_another() {
-    if !geteuid().is_root() {
-        println!("SKIPPED: silent_connections_of_one_user_hold_up_no_start_of_another: only root can be another user");
-        return;
-    }
+    assert!(geteuid().is_root(), "this test needs root");
     // On a busy machine some starts may take as long as the forwarder waits for the first of them.
     eventually("a start waits for none of them", || {
         let world = World::new();
@@ -27,7 +25,8 @@ fn silent_connections_of_one_user_hold_up_no_start_of_another() {
 }
 
 #[test]
+#[ignore = "kernel: needs Linux 6.16"]
 fn whoever_has_no_plan_yet_leaves_nothing_behind_that_takes_long_to_close() {
     let world = World::new();
-    assert_ne!(world.takes_descriptors_of_strangers(), can_refuse_descriptors());
+    assert!(!world.takes_descriptors_of_strangers(), "SO_PASSRIGHTS needs Linux 6.16");
 }

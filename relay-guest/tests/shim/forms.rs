@@ -4,13 +4,18 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::world::World;
-use crate::{copy_program, node, starts, write_script};
+use super::world::World;
+use super::{copy_program, node, starts, write_script};
 
 /// Where the dynamic loader may be, by architecture.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
 
+fn loader() -> &'static str {
+    LOADERS.into_iter().find(|path| Path::new(path).exists()).expect("this test needs glibc's dynamic loader")
+}
+
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_relative_path_and_the_apps_own_program_are_told_by_their_real_names() {
     let world = World::new();
     fs::create_dir(world.path("folder")).expect("a folder");
@@ -30,9 +35,10 @@ fn a_relative_path_and_the_apps_own_program_are_told_by_their_real_names() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_program_that_the_loader_shall_start_does_not_speak_for_it() {
     let world = World::new();
-    let Some(loader) = LOADERS.into_iter().find(|path| Path::new(path).exists()) else { return };
+    let loader = loader();
     world.node.allow("/bin/true");
     assert_eq!(world.run(&[loader, "/bin/true"]).status.code(), Some(126));
     let start = starts(&world).pop().expect("a start");
@@ -41,6 +47,7 @@ fn a_program_that_the_loader_shall_start_does_not_speak_for_it() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
     let world = World::new();
     ["/usr/bin/setpriv", "/usr/bin/env", "/bin/echo"].into_iter().for_each(|program| world.node.allow(program));
@@ -68,9 +75,10 @@ fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_loader_in_a_place_of_its_own_is_told_so_that_landlock_can_let_it() {
     let world = World::new();
-    let Some(loader) = LOADERS.into_iter().find(|path| Path::new(path).exists()) else { return };
+    let loader = loader();
     let [program, own_loader] = ["program", "ld"].map(|name| world.path(name).display().to_string());
     copy_program(loader, &own_loader);
     fs::write(world.path("draft"), with_loader(loader, "./ld")).expect("written");

@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::json;
 
+use super::node::Node;
 use crate::common::free_port;
-use crate::node::Node;
 
 /// Only what a shell does by itself, but for one program.
 const SCRIPT: &str = "
@@ -20,6 +20,7 @@ const SCRIPT: &str = "
     exit 42";
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter() {
     let dir = tempfile::tempdir().expect("a folder");
     let node = Node::new(dir.path().join("host_15011"));

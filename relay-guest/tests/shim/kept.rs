@@ -5,16 +5,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
+use super::copy_program;
+use super::world::{World, own_program};
 use crate::common::eventually;
-use crate::copy_program;
-use crate::world::{World, own_program};
 
 /// An image below a layer that can be written, as containers have it.
 const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workdir=work seen";
-/// Exit code of mount(8) when the kernel says no.
-const NO_MOUNT: i32 = 32;
 
 #[test]
+#[ignore = "userns: needs user namespaces and overlayfs"]
 fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them() {
     let world = World::new();
     for folder in ["image", "upper", "work", "seen"] {
@@ -35,11 +34,7 @@ fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them(
         let _ = writeln!(to);
         from.next().map(|code| code.expect("text"))
     };
-    let Some(first) = start() else {
-        assert_eq!(app.wait().expect("ended").code(), Some(NO_MOUNT), "the app ended");
-        println!("SKIPPED: no overlay can be mounted here");
-        return;
-    };
+    let first = start().expect("the app exited early; this test needs overlayfs in a user namespace");
     assert_eq!(first, "0");
     // The kernel then forgets what nobody uses of it, as when memory runs short.
     let forgotten = Command::new("nsenter")
@@ -58,6 +53,7 @@ fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them(
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_forwarder_has_such_a_program_open_as_long_as_the_app_runs() {
     let world = World::new();
     fs::copy("/bin/true", world.path("one")).expect("copied");

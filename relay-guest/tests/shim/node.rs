@@ -13,8 +13,8 @@ use nova_proto::hello::{HEAD_LEN as HELLO_LEN, Kind, parse_head as parse_hello};
 use nova_proto::syscalls::{Answer, Call, HEAD_LEN, Plan, Question, READS_LOADERS, parse_head};
 use sha2::{Digest, Sha256};
 
+use super::filter::filter;
 use crate::common::{PATIENCE, TOKEN};
-use crate::filter::filter;
 
 /// A node that allows the programs that it was told of, and every other call.
 pub(crate) struct Node {

@@ -2,16 +2,13 @@
 
 use std::process::Command;
 
-use crate::world::World;
+use super::world::World;
 
 #[test]
+#[ignore = "root: needs real-time priority"]
 fn a_child_that_ends_does_not_interrupt_the_start_of_a_program() {
-    if !Command::new("chrt").args(["--fifo", "1", "true"]).output().expect("chrt starts").status.success() {
-        println!(
-            "SKIPPED: a_child_that_ends_does_not_interrupt_the_start_of_a_program: real-time priorities need root"
-        );
-        return;
-    }
+    let chrt = Command::new("chrt").args(["--fifo", "1", "true"]).output().expect("chrt starts");
+    assert!(chrt.status.success(), "this test needs real-time priority: {chrt:?}");
     let world = World::new();
     world.node.allow_all();
     // As in a guest with one busy core: while the shell waits, either its child or the forwarder runs.

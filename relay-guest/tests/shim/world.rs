@@ -22,9 +22,9 @@ use rustix::process::Uid;
 use rustix::thread::set_thread_uid;
 use tempfile::TempDir;
 
-use crate::app::App;
+use super::app::App;
+use super::node::Node;
 use crate::common::TOKEN;
-use crate::node::Node;
 
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 /// Where the node holds no calls: enough for a busy machine, and for a silent node to be waited for.
@@ -105,7 +105,7 @@ impl World {
     pub(crate) fn app(&self) -> App {
         let program = own_program();
         self.node.allow(&program);
-        App::start(self.command(&[&program, "--exact", "app::plays_the_app", "--nocapture"]))
+        App::start(self.command(&[&program]))
     }
 
     /// Gives a descriptor to the forwarder, as any program of the guest can. The forwarder rests meanwhile, so that it closes it last.

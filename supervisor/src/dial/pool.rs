@@ -293,7 +293,7 @@ mod tests {
                     let quota = quota();
                     let needs = Needs { quota: &quota, once: false, after: None };
                     while let Some(upstream) = pool.take(needs) {
-                        assert!(born.elapsed() < max_age * 50, "{speaks:?} is used for ever");
+                        assert!(born.elapsed() < Duration::from_secs(60), "{speaks:?} is used for ever");
                         pool.put(upstream);
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
@@ -301,5 +301,19 @@ mod tests {
                 }
             })
             .await;
+    }
+
+    #[tokio::test]
+    async fn tick_closes_fresh_idle_connections_of_unused_pod() {
+        let test = async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+            let pools = Pools::default();
+            let pool = pools.own((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), Speaks::Http2, Limits::default());
+            drop(opened(&pool, &listener).await);
+            assert!(!pool.is_empty());
+            pools.tick(|_, _| false);
+            assert!(pool.is_empty());
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 }

@@ -40,3 +40,18 @@ impl Pace {
         self.endpoint.charge(self.flow, bytes as u64)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::table::tests::endpoint;
+
+    #[test]
+    fn each_direction_has_the_full_rate() {
+        let mut spec = Arc::unwrap_or_clone(endpoint("a", "10.0.0.1", 3).spec());
+        spec.limits.bytes_per_second = 1000;
+        let endpoint = Endpoint::new(spec);
+        assert!(Pace::new(&endpoint, Flow::ToGuest).charge(1_000_000) > Duration::ZERO);
+        assert_eq!(Pace::new(&endpoint, Flow::FromGuest).charge(1000), Duration::ZERO);
+    }
+}

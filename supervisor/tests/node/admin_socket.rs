@@ -198,11 +198,9 @@ fn the_socket_is_for_its_user_and_group_only() {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn another_user_is_refused_even_if_the_file_lets_him_in() {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("SKIPPED: another user needs root");
-        return;
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     use std::os::unix::process::CommandExt;
     let served = Served::start();
     fs::set_permissions(served.node.dir.path(), fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -247,14 +245,19 @@ fn what_stands_at_the_path_is_not_touched_unless_it_is_our_own_dead_socket() {
     fs::remove_file(&path).expect("removed");
     let alive = UnixListener::bind(&path).expect("bound");
     assert!(matches!(OperatorSocket::bind(&path), Err(SocketError::InUse(_))));
-    if nix::unistd::geteuid().is_root() {
-        std::os::unix::fs::chown(&path, Some(65_534), None).expect("chown");
-        assert!(matches!(OperatorSocket::bind(&path), Err(SocketError::Occupied { .. })));
-        std::os::unix::fs::chown(&path, Some(0), None).expect("chown");
-    }
     drop(alive);
     let bound = OperatorSocket::bind(&path).expect("a dead socket of ours is replaced");
     assert_eq!(bound.path(), path);
+}
+
+#[test]
+#[ignore = "root: needs root"]
+fn socket_of_another_user_is_not_replaced() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("admin.sock");
+    let _listener = UnixListener::bind(&path).expect("bound");
+    std::os::unix::fs::chown(&path, Some(65_534), None).expect("this test needs root");
+    assert!(matches!(OperatorSocket::bind(&path), Err(SocketError::Occupied { .. })));
 }
 
 #[test]

@@ -285,21 +285,29 @@ fn a_socket_that_cannot_be_had_is_refused_alone_and_says_what_to_do() {
     assert_eq!(long.stage("service-a").as_deref(), Some("serving"));
 }
 
-/// A file system as the carrier makes them, at /mnt for the app, and at /srv, where nobody can write, for the supervisor.
-const CARRIER: &str = "exec unshare -Urm -- sh -c 'mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfollow none /mnt && \
-    mount --bind /mnt /srv && mount -o remount,bind,ro /srv && exec \"$@\"' sh \"$@\"";
+/// Mounts a tmpfs as the carrier does: writable at `$1` for the app, and read-only at `$2` for the supervisor.
+const CARRIER: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfollow none "$1" &&
+    mount --bind "$1" "$2" && mount -o remount,bind,ro "$2""#;
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_carriers_folders_are_enough_and_need_not_be_writable() {
-    if !nova_harness::unshared::inside_with(&the_carriers_folders_are_enough_and_need_not_be_writable, CARRIER) {
+    if !nova_harness::unshared::inside_with_mounts(&the_carriers_folders_are_enough_and_need_not_be_writable) {
         return;
     }
-    let node = start("[sockets]\nroot = \"/srv\"\n");
-    let _app = OnNode::start(&Path::new("/mnt").join(POD), polite);
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().expect("UTF-8"));
+    let mounted = nova_harness::unshared::run("sh", &["-c", CARRIER, "sh", writable, root]);
+    assert!(mounted.status.success(), "{mounted:?}");
+    let node = start(&format!("[sockets]\nroot = \"{root}\"\n"));
+    let app = OnNode::start(&Path::new(writable).join(POD), polite);
     node.wait_serving(&["u"]);
     assert_eq!(get(&node), 200);
     let mut command = Command::new(nova_harness::supervisor());
     let output = command.args(["explain", "uds", POD, "--socket"]).arg(node.dir.path().join("admin.sock")).output();
     let shown = String::from_utf8(output.expect("it runs").stdout).expect("UTF-8");
-    assert!(shown.contains("connected") && shown.contains("/srv/pod-u/app.sock"), "{shown}");
+    assert!(shown.contains("connected") && shown.contains(&format!("{root}/pod-u/app.sock")), "{shown}");
+    drop((app, node));
+    // A mount point cannot be removed.
+    nova_harness::unshared::run("umount", &["--lazy", root, writable]);
 }

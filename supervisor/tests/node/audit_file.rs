@@ -101,6 +101,7 @@ fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) 
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls() {
     if !nova_harness::unshared::inside_with_loopback(
         &a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls,

@@ -1,7 +1,7 @@
 //! The decision log in OPA's form: one event per decision, nothing secret in it, and the names that real OPA writes.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
-#[path = "../../../policy/tests/opa/opa.rs"]
+#[path = "../../../policy/tests/opa/process.rs"]
 mod opa;
 
 use std::collections::BTreeSet;
@@ -102,8 +102,9 @@ fn events_that_cannot_be_written_refuse_nothing_and_are_told() {
 
 /// Names of our events and of those that real OPA writes about the same input, on the same bundle.
 #[test]
+#[ignore = "interop: needs OPA"]
 fn the_events_have_the_names_that_real_opa_writes() {
-    let Some(program) = opa::program() else { return };
+    let program = opa::program();
     let node = node();
     traffic(&node);
     until("events are written", || events(&node).len() >= 6);

@@ -126,6 +126,7 @@ const WORKLOAD: &str = "mesh.service-a.t.nova_8443.sock";
 const GRPC: &str = "mesh.grpc.test_50051.sock";
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called() {
     if !unshared::inside_with_mounts(&an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called) {
         return;
@@ -167,6 +168,7 @@ fn an_app_of_the_node_calls_out_on_its_sockets_as_a_server_is_called() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn two_supervisors_accept_on_one_socket_and_either_may_go() {
     if !unshared::inside_with_mounts(&two_supervisors_accept_on_one_socket_and_either_may_go) {
         return;
@@ -198,6 +200,7 @@ fn put_svids(dir: &Path, ca: &DevCa) {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn who_cannot_serve_calls_of_an_app_leaves_them_to_who_can() {
     if !unshared::inside_with_mounts(&who_cannot_serve_calls_of_an_app_leaves_them_to_who_can) {
         return;
@@ -245,6 +248,7 @@ fn while_apps_call(world: &mut World, work: impl FnOnce(&mut Node)) {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon() {
     if !unshared::inside_with_mounts(&who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon) {
         return;
@@ -260,6 +264,7 @@ fn who_stops_leaves_calls_of_apps_to_the_other_one_and_ends_soon() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn calls_of_apps_wait_while_the_only_instance_is_replaced() {
     if !unshared::inside_with_mounts(&calls_of_apps_wait_while_the_only_instance_is_replaced) {
         return;
@@ -274,11 +279,12 @@ fn calls_of_apps_wait_while_the_only_instance_is_replaced() {
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients and user namespaces"]
 fn a_grpc_client_of_a_unix_target_works_as_it_is() {
     if !unshared::inside_with_mounts(&a_grpc_client_of_a_unix_target_works_as_it_is) {
         return;
     }
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let world = World::start();
     let _app = GrpcApp::start(&program, &format!("{}:50051", world.node.ip(80)));
     let target = format!("unix://{}", world.folder.join(GRPC).display());

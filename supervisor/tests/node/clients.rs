@@ -1,7 +1,6 @@
 //! Programs that people call services with, against the real supervisor and a guest with the real relay.
 //!
-//! Each runs the same list of calls; `judge` compares what it says with what the app saw and with the audit log. A program
-//! that is not installed is named in a line that says SKIPPED; where `NOVA_CI` is set it is a failure.
+//! Each runs the same list of calls; `judge` compares what it says with what the app saw and with the audit log.
 
 mod app;
 mod curl;
@@ -30,34 +29,38 @@ fn client(port: u16, protocol: &'static str, can: &Abilities, command: impl FnOn
 }
 
 fn curl_on(port: u16, protocol: &'static str, can: &Abilities) {
-    let Some(program) = installed("curl") else { return };
+    let program = installed("curl");
     let (node, app) = stage::http();
     let way = Way { node: &node, port, protocol };
     judge(way, &app, can, &curl::calls(&program, way));
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_calls_in_http_1_1() {
     curl_on(MTLS, "h1", &Abilities::default());
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_calls_in_http_2() {
     // One connection for all that one process does, however much at once.
     curl_on(EDGE, "h2", &Abilities { protocol: HTTP2, connections: Some(3), ..Abilities::default() });
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_calls_in_http_2_without_tls() {
-    let Some(program) = installed("curl") else { return };
+    let program = installed("curl");
     let (node, app) = stage::http();
     curl::one_by_one(&program, Way { node: &node, port: PLAIN, protocol: "h2" });
     assert_eq!(app.seen().len(), 2);
 }
 
 #[test]
+#[ignore = "interop: needs Python"]
 fn pythons_http_client_and_urllib_call_in_http_1_1() {
-    let Some(python) = installed("python3") else { return };
+    let python = installed("python3");
     let can = Abilities {
         expects: false,
         tells_continue: false,
@@ -69,34 +72,39 @@ fn pythons_http_client_and_urllib_call_in_http_1_1() {
 }
 
 #[test]
+#[ignore = "interop: needs Node.js"]
 fn nodes_https_calls_in_http_1_1() {
-    let Some(node) = installed("node") else { return };
+    let node = installed("node");
     client(MTLS, "h1", &Abilities::default(), |_| script(&node, "node/client.mjs"));
 }
 
 #[test]
+#[ignore = "interop: needs Node.js"]
 fn nodes_http2_calls() {
-    let Some(node) = installed("node") else { return };
+    let node = installed("node");
     let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
     client(EDGE, "h2", &can, |_| script(&node, "node/client.mjs"));
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn gos_net_http_calls_in_http_1_1() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     client(EDGE, "h1", &Abilities::default(), |_| go(&program, "http"));
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn gos_net_http_calls_in_http_2() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
     client(MTLS, "h2", &can, |_| go(&program, "http"));
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn gos_net_http_calls_in_http_2_without_tls() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
     client(PLAIN, "h2", &can, |_| go(&program, "http"));
 }
@@ -106,20 +114,23 @@ fn java_can(protocol: &'static str) -> Abilities {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn javas_http_client_calls_in_http_1_1() {
-    let Some(java) = installed("java") else { return };
+    let java = installed("java");
     client(MTLS, "h1", &java_can("HTTP/1.1"), |way| java_client(&java, way));
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn javas_http_client_calls_in_http_2() {
-    let Some(java) = installed("java") else { return };
+    let java = installed("java");
     client(MTLS, "h2", &java_can(HTTP2), |way| java_client(&java, way));
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn javas_http_client_asks_to_upgrade_to_h2c_and_goes_on_in_http_1_1() {
-    let Some(java) = installed("java") else { return };
+    let java = installed("java");
     client(PLAIN, "h2", &java_can("HTTP/1.1"), |way| java_client(&java, way));
 }
 

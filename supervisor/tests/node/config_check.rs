@@ -207,10 +207,9 @@ fn check_finds_what_the_start_would_fail_on_and_both_say_it_once() {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn check_looks_at_folders_as_the_user_that_the_supervisor_becomes() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can become another user");
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().expect("a temporary folder");
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("its mode");
     let config = CONFIG.replace("mode = \"dev\"", "mode = \"dev\"\nuid = 990\ngid = 990");

@@ -25,6 +25,17 @@ fn search(what: &str, text: &str) {
 
 #[test]
 fn no_secret_is_in_a_log_a_record_or_an_answer_with_everything_turned_on() {
+    assert_no_credential_leaks("cmdline");
+}
+
+#[test]
+#[ignore = "root: needs root to read the supervisor's /proc/PID/environ"]
+fn environment_contains_no_credential() {
+    assert_no_credential_leaks("environ");
+}
+
+/// Uses every credential form, then searches logs, responses and `/proc/PID/<proc_name>` for the values.
+fn assert_no_credential_leaks(proc_name: &str) {
     let node = Node::with(Plan { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
     let mut told = Vec::new();
     // All forms, granted, denied by path, and with a placeholder too many; a destination that is not there, and one that is.
@@ -86,9 +97,7 @@ fn no_secret_is_in_a_log_a_record_or_an_answer_with_everything_turned_on() {
         fs::read_to_string(node.dir.path().join("stderr")).expect("written").contains("TRACE"),
         "everything was turned on"
     );
-    for file in ["cmdline", "environ"] {
-        search(file, &fs::read_to_string(format!("/proc/{}/{file}", node.pid)).unwrap_or_default());
-    }
+    search(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).expect("permission to read it"));
 }
 
 /// A destination that answers each request with what `answer` makes of it.

@@ -26,8 +26,9 @@ fn token_of(node: &Node, host: &Upstream, pod: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn each_workload_gets_its_own_value_and_a_new_one_with_the_next_request() {
-    let Some(vault) = Vault::start() else { return };
+    let vault = Vault::start();
     for (path, value) in [("t/x/bearer", OF_X), ("t/b/bearer", OF_B), ("t/service-a/bearer", "nobody-lists-it")] {
         vault.put(path, json!({"value": value}));
     }
@@ -58,8 +59,9 @@ fn each_workload_gets_its_own_value_and_a_new_one_with_the_next_request() {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn a_store_that_is_away_leaves_the_last_value_for_max_stale_and_then_a_reason() {
-    let Some(mut vault) = Vault::start() else { return };
+    let mut vault = Vault::start();
     vault.put("t/x/bearer", json!({"value": OF_X}));
     let node = Node::with(plan_of(&vault, "max_stale = \"12s\""));
     let host = upstream(&node, "bearer");
@@ -83,8 +85,9 @@ fn a_store_that_is_away_leaves_the_last_value_for_max_stale_and_then_a_reason() 
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn a_path_that_is_not_there_or_not_for_the_node_is_named() {
-    let Some(vault) = Vault::start() else { return };
+    let vault = Vault::start();
     let deny = "path \"secret/data/nova/*\" { capabilities = [\"read\"] }
                 path \"secret/data/nova/t/x/basic\" { capabilities = [\"deny\"] }";
     vault.order("PUT", "sys/policies/acl/nova", json!({"policy": deny}));
@@ -110,8 +113,9 @@ fn a_path_that_is_not_there_or_not_for_the_node_is_named() {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn a_secret_without_end_keeps_no_other_workload_from_its_own() {
-    let Some(vault) = Vault::start() else { return };
+    let vault = Vault::start();
     // b's is asked for first.
     vault.put("t/b/bearer", json!({"value": OF_B, "note": "n".repeat(300 * 1024)}));
     vault.put("t/x/bearer", json!({"value": OF_X}));
@@ -123,8 +127,9 @@ fn a_secret_without_end_keeps_no_other_workload_from_its_own() {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn a_token_from_a_file_is_renewed_and_another_one_is_taken_without_a_restart() {
-    let Some(vault) = Vault::start() else { return };
+    let vault = Vault::start();
     vault.put("t/x/bearer", json!({"value": OF_X}));
     let node = Node::with(plan_of(&vault, ""));
     let host = upstream(&node, "bearer");

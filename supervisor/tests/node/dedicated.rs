@@ -70,10 +70,9 @@ fn readable(line: &str) -> Option<(u64, u64)> {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn the_key_of_a_dedicated_workload_is_in_the_memory_of_its_own_supervisor_and_not_in_that_of_the_shared_one() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can read the memory of a supervisor");
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let (shared, own) = (supervisor(None), supervisor(Some("service-a")));
     until("each refuses what the other serves", || {
         let refused = |node: &Node, reason: &str| {

@@ -5,6 +5,8 @@ use std::process::Command;
 
 /// The machine: nothing is in `/run`, and there is a user `nova`. `$1` is the supervisor.
 const BOOT: &str = r#"
+# Open the binary first, because target/ may be under /run.
+exec 9< "$1"
 mount -t tmpfs -o mode=755 none /run
 echo nova:x:990:990::/:/bin/false | cat - /etc/passwd > /run/passwd
 echo nova:x:990: | cat - /etc/group > /run/group
@@ -27,7 +29,7 @@ make_folders() {
 /// Two instances as docs/upgrade.md describes them, which do not run.
 const INSTANCES: &str = r#"
 touch /run/supervisor
-mount --bind "$1" /run/supervisor
+mount --no-canonicalize --bind /proc/self/fd/9 /run/supervisor
 printf '#!/bin/sh\nexec /run/supervisor "$@"\n' > /run/new
 chmod 755 /run/new
 echo '{}' > /run/keys.json
@@ -58,34 +60,33 @@ END
 done
 "#;
 
-/// What a script says on such a machine; `None` where there can be none.
-fn after_boot(script: &str) -> Option<String> {
-    if !nix::unistd::geteuid().is_root() {
-        println!("SKIPPED: a machine with users needs root");
-        return None;
-    }
+/// What a script says on such a machine.
+fn after_boot(script: &str) -> String {
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let output = Command::new("unshare")
         .args(["--mount", "--net", "--", "sh", "-euc", &format!("exec 2>&1\n{BOOT}{script}"), "sh"])
         .arg(nova_harness::supervisor())
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output();
-    Some(String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8"))
+    String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8")
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn the_network_of_the_supervisors_lets_them_ping_and_never_forwards() {
     let script = "make_network; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
         make_network; ip netns exec nova sysctl -n net.ipv4.ip_forward net.ipv4.ping_group_range\n\
         ip -n nova link show up";
-    let Some(said) = after_boot(script) else { return };
+    let said = after_boot(script);
     assert!(said.starts_with("0\n990\t990\n") && said.contains(" lo: "), "{said}");
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn a_new_program_reads_the_configuration_as_the_user_of_the_instances() {
     let upgrade =
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --patience 0 /run/new || :";
-    let Some(said) = after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}")) else { return };
+    let said = after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
     assert_eq!(said.matches("no mistakes\n").count(), 2, "{said}");
     assert!(said.contains("a was not touched, because b could not take over"), "nobody runs: {said}");
 }

@@ -188,8 +188,9 @@ fn an_answer_that_ends_three_seconds_after_the_drain_began_arrives_whole_and_say
     assert!(is(&line, &[("close", "done")]) && line["bytes_out"] == 300_000, "{line}");
 }
 
-/// Drains a guest into which an idle connection leads. Whether that ends before its own time is over.
-fn idle_connection_ends_with_its_endpoint() -> bool {
+/// The unit test `tick_closes_fresh_idle_connections_of_unused_pod` checks that the idle timeout is skipped.
+#[test]
+fn idle_connections_into_a_draining_guest_are_closed_at_once() {
     let node = Node::with(patient());
     let ended = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let count = std::sync::Arc::clone(&ended);
@@ -215,16 +216,9 @@ fn idle_connection_ends_with_its_endpoint() -> bool {
     let began = Instant::now();
     node.drain("service-a");
     until("the app sees the end", || ended.load(std::sync::atomic::Ordering::SeqCst) == 1);
-    let took = began.elapsed();
+    // Without a drain, idle connections expire after four seconds.
+    nova_harness::latency::report("closing idle connections", began.elapsed(), Duration::from_secs(3));
     assert_eq!(node.stage("service-a").as_deref(), Some("draining"));
-    // An idle connection is kept for four seconds where nothing drains; the file is looked at five times a second.
-    took < Duration::from_secs(3)
-}
-
-#[test]
-fn idle_connections_into_a_draining_guest_are_closed_at_once() {
-    // A busy machine may need as long for once.
-    assert!((0..5).any(|_| idle_connection_ends_with_its_endpoint()));
 }
 
 fn resets(tcp: &std::net::TcpStream) {
@@ -368,7 +362,7 @@ fn callers_of_an_endpoint_that_is_removed_are_cut_at_once() {
 }
 
 #[test]
-fn a_drain_that_may_take_no_time_takes_none() {
+fn zero_drain_timeout_closes_connections() {
     let plan = Plan::default().edit_endpoint("*", json!({"drain_timeout_ms": 0}));
     let node = Node::with(Plan { log: "info", ..plan });
     node.guest(A).serve(|mut link, _| drop(link.rest()));
@@ -378,7 +372,8 @@ fn a_drain_that_may_take_no_time_takes_none() {
     let began = Instant::now();
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
-    assert!(began.elapsed() < Duration::from_secs(8), "as long as the default");
+    // The default timeout is ten seconds.
+    nova_harness::latency::report("drain without a timeout", began.elapsed(), Duration::from_secs(8));
     until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 

@@ -1,32 +1,16 @@
-//! The peer suite of HTTP/2 against a port of the real supervisor. h2spec is the one that `cargo xtask setup` builds; without
-//! it the test says SKIPPED, except in CI, where it fails.
+//! The peer suite of HTTP/2 against a port of the real supervisor.
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nova_harness::programs::installed;
 use nova_harness::{Node, Plan, RULES};
 
-const VERSION: &str = "2.2.1+incompatible";
 const PLAIN: u16 = 8080;
 
-/// The program, from `NOVA_H2SPEC` or from where `cargo xtask setup` puts it. `None` means that the test is skipped.
-fn program() -> Option<PathBuf> {
-    let cached = Path::new(env!("CARGO_TARGET_TMPDIR"))
-        .parent()
-        .map(|target| target.join("nova-cache/tools").join(format!("h2spec-{VERSION}")).join("h2spec"));
-    let named = std::env::var_os("NOVA_H2SPEC").map(PathBuf::from);
-    let found = named.or(cached).filter(|path| path.is_file());
-    if found.is_none() {
-        let in_ci = ["CI", "NOVA_CI"].iter().any(|name| std::env::var_os(name).is_some());
-        assert!(!in_ci, "no h2spec {VERSION}: run cargo xtask setup");
-        println!("SKIPPED: no h2spec {VERSION}; cargo xtask setup builds it");
-    }
-    found
-}
-
 #[test]
+#[ignore = "interop: needs h2spec"]
 fn h2spec_finds_no_fault_that_is_not_explained() {
-    let Some(h2spec) = program() else { return };
+    let h2spec = installed("h2spec");
     let node = Node::with(Plan {
         rules: format!(
             "{RULES}  - id: h2spec-to-a-plain

@@ -74,10 +74,9 @@ fn a_token_of_another_boot_or_guest_is_refused_and_recorded() {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn another_uid_at_the_guests_socket_is_refused() {
-    if !rustix::process::getuid().is_root() {
-        return eprintln!("SKIPPED: only root can call as somebody else");
-    }
+    assert!(rustix::process::getuid().is_root(), "this test needs root");
     let node = Node::start();
     let socket = nova_harness::socket_of(&node.dir, X);
     let bound = socket.with_file_name("v.sock_15001");

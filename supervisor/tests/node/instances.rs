@@ -76,6 +76,7 @@ fn served_after(signals: &[Signal]) -> usize {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn callers_whom_a_killed_instance_never_accepted_come_to_the_other_one() {
     if !inside_with_loopback(&callers_whom_a_killed_instance_never_accepted_come_to_the_other_one) {
         return;

@@ -57,8 +57,9 @@ impl Guest {
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_calls_through_an_intercepted_tunnel() {
-    let Some(curl) = installed("curl") else { return };
+    let curl = installed("curl");
     let guest = Guest::start();
     guest.judge(|| {
         let mut command = Command::new(&curl);
@@ -68,8 +69,9 @@ fn curl_calls_through_an_intercepted_tunnel() {
 }
 
 #[test]
+#[ignore = "interop: needs openssl"]
 fn openssl_calls_through_an_intercepted_tunnel() {
-    let Some(openssl) = installed("openssl") else { return };
+    let openssl = installed("openssl");
     let guest = Guest::start();
     let proxy = guest.relay.proxy();
     for version in ["-tls1_2", "-tls1_3"] {
@@ -83,28 +85,32 @@ fn openssl_calls_through_an_intercepted_tunnel() {
 }
 
 #[test]
+#[ignore = "interop: needs Python"]
 fn python_calls_through_an_intercepted_tunnel() {
-    let Some(python) = installed("python3") else { return };
+    let python = installed("python3");
     Guest::start().judge(|| get(&python, "get.py"));
 }
 
 #[test]
+#[ignore = "interop: needs Python with requests, httpx and aiohttp"]
 fn libraries_of_python_call_through_an_intercepted_tunnel() {
     for library in ["requests", "httpx", "aiohttp"] {
-        let Some(python) = python_with(library) else { return };
+        let python = python_with(library);
         Guest::start().judge(|| get(&python, &format!("{library}_get.py")));
     }
 }
 
 #[test]
+#[ignore = "interop: needs Node.js"]
 fn node_calls_through_an_intercepted_tunnel() {
-    let Some(node) = installed("node") else { return };
+    let node = installed("node");
     Guest::start().judge(|| get(&node, "get.mjs"));
 }
 
 #[test]
+#[ignore = "interop: needs Go"]
 fn go_calls_through_an_intercepted_tunnel() {
-    let Some(go) = installed("go") else { return };
+    let go = installed("go");
     let guest = Guest::start();
     let program = guest.node.dir.path().join("get");
     let mut build = Command::new(&go);
@@ -119,8 +125,9 @@ fn go_calls_through_an_intercepted_tunnel() {
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn java_calls_through_an_intercepted_tunnel() {
-    let Some(java) = installed("java") else { return };
+    let java = installed("java");
     Guest::start().judge(|| {
         let mut command = java_program(&java, &[], "intercept/Get.java");
         command.arg(URL);
@@ -135,16 +142,11 @@ fn get(interpreter: &Path, file: &str) -> Command {
 }
 
 #[test]
+#[ignore = "interop: needs curl, openssl, Python and user namespaces"]
 fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_time() {
-    if installed("curl").is_none() || installed("openssl").is_none() {
-        return;
-    }
     let guest = process::Guest::start("[interception]\nlifetime = \"20s\"\n");
-    let with_reader = installed("python3").is_some();
-    if with_reader {
-        guest.start_reader();
-        assert!(guest.reader().contains("GET /v1/things"), "it has read its store before the next CA comes");
-    }
+    guest.start_reader();
+    assert!(guest.reader().contains("GET /v1/things"), "it has read its store before the next CA comes");
     assert!(guest.curl() && guest.openssl());
     let read = || std::fs::read_to_string(guest.file("trust/ca.pem")).expect("there at each moment");
     let first = read();
@@ -152,41 +154,30 @@ fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_
         assert!(guest.curl());
         read().matches("BEGIN CERTIFICATE").count() == 2
     });
-    if with_reader {
-        assert!(guest.reader().contains("GET /v1/things"), "what was read before goes on to be good");
-    }
+    assert!(guest.reader().contains("GET /v1/things"), "what was read before goes on to be good");
     nova_harness::until("the first one is over and gone", || {
         assert!(guest.curl());
         !read().contains(&first)
     });
     assert!(guest.openssl());
-    if with_reader {
-        let said = guest.reader();
-        assert!(said.starts_with("failed: "), "its CA is over: {said}");
-    }
+    let said = guest.reader();
+    assert!(said.starts_with("failed: "), "its CA is over: {said}");
 }
 
 #[test]
+#[ignore = "interop: needs curl, openssl, Python and user namespaces"]
 fn after_the_supervisor_was_killed_what_starts_in_the_same_guest_is_served_again() {
-    if installed("curl").is_none() || installed("openssl").is_none() {
-        return;
-    }
     let mut guest = process::Guest::start("");
-    let with_reader = installed("python3").is_some();
-    if with_reader {
-        guest.start_reader();
-        assert!(guest.reader().contains("GET /v1/things"));
-    }
+    guest.start_reader();
+    assert!(guest.reader().contains("GET /v1/things"));
     assert!(guest.curl() && guest.openssl());
     guest.node.restart();
     nova_harness::until("curl is served again", || guest.curl());
     assert!(guest.openssl());
-    if with_reader {
-        let said = guest.reader();
-        assert!(said.starts_with("failed: "), "it knows the CA of before only: {said}");
-        let named = |line: &serde_json::Value| {
-            line["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
-        };
-        nova_harness::until("the log says what to do", || guest.node.audit().iter().any(named));
-    }
+    let said = guest.reader();
+    assert!(said.starts_with("failed: "), "it knows the CA of before only: {said}");
+    let named = |line: &serde_json::Value| {
+        line["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
+    };
+    nova_harness::until("the log says what to do", || guest.node.audit().iter().any(named));
 }

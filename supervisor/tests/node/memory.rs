@@ -207,6 +207,7 @@ impl Attacker {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn the_process_outlives_whatever_a_caller_and_a_guest_make_it_hold() {
     let scene = Scene::start();
     for attack in &ATTACKS {
@@ -219,6 +220,7 @@ fn the_process_outlives_whatever_a_caller_and_a_guest_make_it_hold() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn who_holds_most_is_refused_and_nobody_else() {
     let scene = Scene::start();
     let slow = ATTACKS.iter().find(|attack| attack.name == "an answer that nobody reads").expect("an attack");

@@ -145,6 +145,7 @@ fn downloads_that_nobody_reads_hold_up_no_other_exchange_with_the_same_host() {
 }
 
 #[test]
+#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
 fn an_upload_that_its_host_has_answered_unread_keeps_no_connection() {
     let node = Node::start();
     let _host = host(&node, |h2, stream, _| {

@@ -58,6 +58,7 @@ fn ping(line: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor() {
     if !inside(&a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor) {
         return;
@@ -88,6 +89,7 @@ fn a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may() {
     if !inside(&a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may) {
         return;
@@ -112,6 +114,7 @@ fn a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says() {
     if !inside(&the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says) {
         return;
@@ -130,6 +133,7 @@ fn the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn more_pings_than_a_rule_allows_in_a_second_are_refused() {
     if !inside(&more_pings_than_a_rule_allows_in_a_second_are_refused) {
         return;
@@ -157,6 +161,7 @@ fn more_pings_than_a_rule_allows_in_a_second_are_refused() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
     if !inside(&an_answer_that_another_host_gives_or_with_other_bytes_is_none) {
         return;
@@ -190,6 +195,7 @@ fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn two_guests_that_use_the_same_identifiers_get_their_own_answers() {
     if !inside(&two_guests_that_use_the_same_identifiers_get_their_own_answers) {
         return;
@@ -217,6 +223,7 @@ fn two_guests_that_use_the_same_identifiers_get_their_own_answers() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn pings_on_their_way_are_bounded_for_each_endpoint() {
     if !inside(&pings_on_their_way_are_bounded_for_each_endpoint) {
         return;
@@ -245,6 +252,7 @@ fn pings_on_their_way_are_bounded_for_each_endpoint() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_ping_ends_when_the_policy_takes_its_rule_back() {
     if !inside(&a_ping_ends_when_the_policy_takes_its_rule_back) {
         return;
@@ -276,6 +284,7 @@ fn a_ping_ends_when_the_policy_takes_its_rule_back() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_supervisor_that_may_not_ping_says_what_to_set() {
     if !inside(&a_supervisor_that_may_not_ping_says_what_to_set) {
         return;
@@ -287,6 +296,7 @@ fn a_supervisor_that_may_not_ping_says_what_to_set() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_operator_is_told_why_a_ping_is_granted_or_not() {
     if !inside(&an_operator_is_told_why_a_ping_is_granted_or_not) {
         return;
@@ -317,6 +327,7 @@ fn an_operator_is_told_why_a_ping_is_granted_or_not() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn anything_but_requests_ends_the_connection() {
     if !inside(&anything_but_requests_ends_the_connection) {
         return;

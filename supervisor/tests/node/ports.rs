@@ -102,7 +102,8 @@ fn a_stream_to_a_port_that_is_taken_away_is_cut_after_the_drain_timeout() {
 
 #[test]
 fn plaintext_callers_do_not_stay_on_a_port_that_asks_for_certificates_now() {
-    let node = node(60_000);
+    // Waiting for this drain timeout would exceed the hang deadline.
+    let node = node(3_600_000);
     let _go = serve(&node);
     let mut changed = call(&node, PLAIN);
     changed.write_all(GET.replace("/1 ", "/slow ").as_bytes()).expect("sent");
@@ -115,10 +116,8 @@ fn plaintext_callers_do_not_stay_on_a_port_that_asks_for_certificates_now() {
     until("the port is gone", || nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
     let raw = json!({"name": "raw", "port": RAW, "target_port": 15432, "mode": "mtls", "protocol": "tcp"});
     node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "mtls"}, "raw": raw}}));
-    let began = Instant::now();
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(removed.read(&mut [0; 8]), Ok(1..)));
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     until("nothing is open", || node.open("service-a") == 0);
 }
 

@@ -22,7 +22,7 @@ fn limit_files(node: &Node, most: Option<u64>) -> Option<u64> {
 /// The lowest number that no descriptor of the supervisor has, also not for a moment as that of a health check: with this
 /// limit it gets no other one. A busy machine may hold up for seconds who is about to close one.
 fn first_free(node: &Node) -> u64 {
-    let is_free = |fd: &u64| !std::path::Path::new(&format!("/proc/{}/fd/{fd}", node.pid)).exists();
+    let is_free = |fd: &u64| !std::fs::exists(format!("/proc/{}/fd/{fd}", node.pid)).expect("this test needs root");
     let look = |_| {
         std::thread::sleep(Duration::from_millis(5));
         (0..).find(is_free).expect("some number")
@@ -78,6 +78,7 @@ fn is_served(mut caller: TcpStream) -> bool {
 }
 
 #[test]
+#[ignore = "stress: needs root and a free CPU core"]
 fn without_descriptors_the_node_rests_says_so_and_serves_those_who_waited() {
     let node = Node::start();
     node.guest(A).serve(|mut link, _| {
@@ -110,6 +111,7 @@ fn without_descriptors_the_node_rests_says_so_and_serves_those_who_waited() {
 }
 
 #[test]
+#[ignore = "stress: needs root and a free CPU core"]
 fn a_caller_who_took_the_last_descriptor_is_not_cut_for_want_of_one_to_the_app() {
     let node = Node::start();
     node.guest(A).serve(|mut link, _| {
@@ -132,6 +134,7 @@ fn a_caller_who_took_the_last_descriptor_is_not_cut_for_want_of_one_to_the_app()
 }
 
 #[test]
+#[ignore = "stress: needs root and a free CPU core"]
 fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same() {
     let node = Node::start();
     until("it is idle", || node.open("service-a") == 0);
@@ -144,6 +147,7 @@ fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same(
 }
 
 #[test]
+#[ignore = "stress: needs root and a free CPU core"]
 fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterwards() {
     let node = Node::start();
     until("it is idle", || node.open("service-a") == 0);
@@ -160,6 +164,7 @@ fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterward
 }
 
 #[test]
+#[ignore = "stress: needs root and a free CPU core"]
 fn the_streams_of_one_caller_take_no_more_than_their_endpoints_share() {
     // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
     let node = Node::with(Plan { files: Some(256), ..Plan::default() });
@@ -205,6 +210,7 @@ fn is_answered(node: &Node) -> bool {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_log_that_may_not_grow_refuses_calls_and_ends_nothing() {
     let node = Node::start();
     node.guest(A).serve(|mut link, _| {
@@ -232,6 +238,7 @@ pub(crate) fn resident(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn memory_of_answers_that_nobody_reads_is_given_back_with_their_connections() {
     const MIB: u64 = 1024;
     let node = Node::start();

@@ -78,6 +78,7 @@ fn ask<C>(who: String, load: Arc<Load>, connect: impl Fn() -> C, one: impl Fn(&m
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn verdict_rule_revision_and_answer_belong_together_while_bundles_change_under_load() {
     let node = Arc::new(Node::with(Plan { rules: rules(1), audit: "denials_per_second = 1000000", ..Plan::default() }));
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));

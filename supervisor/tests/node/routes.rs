@@ -1,11 +1,10 @@
 //! Managed routes in network namespaces that the test makes itself: it runs itself again under `unshare`.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::Command;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use nova_harness::unshared::{INSIDE, inside, run};
+use nova_harness::unshared::{inside, inside_user_namespace, run};
 use nova_harness::until;
 use nova_supervisor::net::routes::{RouteError, RouteHelper, Routes, check};
 
@@ -59,23 +58,16 @@ fn local_routes() -> String {
 }
 
 #[test]
+#[ignore = "host-net: needs user namespaces and the initial network namespace"]
 fn the_machines_own_namespace_is_refused() {
-    if std::fs::metadata("/proc/sys/net/core/netdev_budget").is_err() {
-        println!("SKIPPED: this test does not run in the machine's own network namespace");
-        return;
-    }
+    std::fs::metadata("/proc/sys/net/core/netdev_budget").expect("this test needs the initial network namespace");
     assert!(matches!(spawn_helper(SUBNET), Err(RouteError::InitialNamespace)));
     // A user namespace of its own changes nothing as long as the network is the machine's.
-    let test = "routes::the_machines_own_namespace_is_refused";
-    if std::env::var(INSIDE).is_err() && run("unshare", &["-Ur", "true"]).status.success() {
-        let myself = std::env::current_exe().expect("the test binary");
-        let inner =
-            Command::new("unshare").args(["-Ur", "--"]).arg(myself).args(["--exact", test]).env(INSIDE, "1").output();
-        assert!(inner.expect("unshare runs").status.success());
-    }
+    inside_user_namespace(&the_machines_own_namespace_is_refused);
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_namespace_that_forwards_is_refused() {
     if inside(&a_namespace_that_forwards_is_refused) {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("root of the namespace");
@@ -84,13 +76,11 @@ fn a_namespace_that_forwards_is_refused() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_subnet_that_holds_an_address_of_the_machine_is_refused() {
     if inside(&a_subnet_that_holds_an_address_of_the_machine_is_refused) {
-        let made = run("ip", &["link", "add", "out0", "type", "dummy"]);
-        if !made.status.success() {
-            println!("SKIPPED: no dummy interfaces: {}", String::from_utf8_lossy(&made.stderr));
-            return;
-        }
+        let made = run("ip", &["link", "add", "out0", "type", "veth", "peer", "name", "out1"]);
+        assert!(made.status.success(), "failed to create a veth pair: {made:?}");
         assert!(run("ip", &["addr", "add", "10.64.3.1/24", "dev", "out0"]).status.success());
         let refused = spawn_helper(SUBNET).err();
         assert!(matches!(refused, Some(RouteError::SubnetInUse(held)) if held == ip("10.64.3.1")), "{refused:?}");
@@ -99,6 +89,7 @@ fn a_subnet_that_holds_an_address_of_the_machine_is_refused() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_address_outside_the_subnet_is_refused() {
     if inside(&an_address_outside_the_subnet_is_refused) {
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -111,6 +102,7 @@ fn an_address_outside_the_subnet_is_refused() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_helper_holds_one_capability_and_cannot_get_more() {
     if inside(&the_helper_holds_one_capability_and_cannot_get_more) {
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -129,6 +121,7 @@ fn the_helper_holds_one_capability_and_cannot_get_more() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_added_address_can_be_bound_listened_on_and_dialled_from() {
     if inside(&an_added_address_can_be_bound_listened_on_and_dialled_from) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
@@ -156,6 +149,7 @@ fn an_added_address_can_be_bound_listened_on_and_dialled_from() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn ipv6_addresses_work_the_same() {
     if inside(&ipv6_addresses_work_the_same) {
         let a = ip("fd00:64::11");
@@ -168,6 +162,7 @@ fn ipv6_addresses_work_the_same() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_them() {
     if inside(&a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_them) {
         let helper = spawn_helper("10.64.3.0/24 fd00:64::/64").expect("starts");
@@ -192,6 +187,7 @@ fn a_workload_of_both_families_has_a_route_in_each_subnet_and_none_outside_of_th
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn the_routes_go_with_the_helper_and_the_helper_with_its_channel() {
     if inside(&the_routes_go_with_the_helper_and_the_helper_with_its_channel) {
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -207,6 +203,7 @@ fn the_routes_go_with_the_helper_and_the_helper_with_its_channel() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up() {
     if inside(&a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up) {
         let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
@@ -226,6 +223,7 @@ fn a_helper_that_answers_late_keeps_every_route_but_the_one_that_was_given_up() 
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not() {
     if inside(&what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not) {
         let helper = spawn_helper(SUBNET).expect("starts");
@@ -243,6 +241,7 @@ fn what_a_killed_helper_left_is_removed_by_the_next_and_a_foreign_route_is_not()
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_address_stays_local_until_the_last_instance_lets_go() {
     if inside(&an_address_stays_local_until_the_last_instance_lets_go) {
         let subnets = "10.64.3.0/24 fd00:64::/64";
@@ -268,6 +267,7 @@ fn an_address_stays_local_until_the_last_instance_lets_go() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again() {
     if inside(&what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again) {
         let address = ip("10.64.3.11");
@@ -282,6 +282,7 @@ fn what_a_killed_instance_left_goes_also_when_only_the_other_one_starts_again() 
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn two_instances_cannot_have_the_same_slot() {
     if inside(&two_instances_cannot_have_the_same_slot) {
         let first = spawn_helper(SUBNET).expect("starts");
@@ -294,6 +295,7 @@ fn two_instances_cannot_have_the_same_slot() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn external_routes_are_checked_and_never_changed() {
     if inside(&external_routes_are_checked_and_never_changed) {
         assert!(run("ip", &["link", "set", "lo", "up"]).status.success());

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use nova_harness::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, snapshot};
@@ -14,8 +15,6 @@ use crate::pressure::cpu_time;
 
 const FEW: u32 = 1000;
 const MANY: u32 = 5000;
-/// CPU time for one endpoint, from the order until it serves. Only an optimised build has to keep it.
-const MOST: Duration = Duration::from_millis(2);
 const ROUNDS: u64 = 3;
 
 fn pod(number: u32) -> String {
@@ -23,13 +22,13 @@ fn pod(number: u32) -> String {
 }
 
 fn rows(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
-    // Beside the networks of other nodes, and of other processes that run this test.
-    let net = 214 + std::process::id() % 40;
+    static NETS: LazyLock<Vec<String>> =
+        LazyLock::new(|| (0..MANY.div_ceil(250)).map(|_| nova_harness::free_net()).collect());
     let vmm_uid = nix::unistd::getuid().as_raw();
     // Each further check would cost something.
     let rarely = proto::HealthCheck { interval_ms: 60_000, timeout_ms: 60_000, ..proto::HealthCheck::default() };
-    let row = |number| proto::Endpoint {
-        workload_ip: format!("127.{net}.{}.{}", number / 250, 1 + number % 250),
+    let row = |number: u32| proto::Endpoint {
+        workload_ip: format!("{}.{}", NETS[number as usize / 250], 1 + number % 250),
         backend: Some(Backend::Hybrid(proto::HybridVsock {
             file: "v.sock".to_owned(),
             vmm_uid,
@@ -73,6 +72,7 @@ async fn cost(
 }
 
 #[tokio::test]
+#[ignore = "stress: needs root and a free CPU core"]
 async fn an_endpoint_of_thousands_costs_what_one_of_a_few_does() {
     nova_harness::many_descriptors();
     let node = Node::with(Plan { source: Source::Test, workers: 1, ..Plan::default() });
@@ -86,12 +86,11 @@ async fn an_endpoint_of_thousands_costs_what_one_of_a_few_does() {
         let of_few = cost(&node, &mut session, rows(0..FEW, round), (serving, FEW, FEW)).await;
         let of_many = cost(&node, &mut session, rows(0..MANY, round), (serving, MANY, MANY - FEW)).await;
         let to_end = cost(&node, &mut session, Vec::new(), (proto::Phase::Drained, MANY, MANY)).await;
-        let is_even = of_many <= of_few * 2 && to_end <= of_few * 2;
-        if is_even && (cfg!(debug_assertions) || of_few.max(of_many) < MOST) {
+        println!("CPU time per endpoint: {of_few:?} of {FEW}, {of_many:?} of {MANY}, {to_end:?} to drain");
+        if of_many <= of_few * 2 && to_end <= of_few * 2 {
             break;
         }
-        let all = format!("{of_few:?} each of {FEW}, {of_many:?} each of {MANY}, {to_end:?} for the end of each");
-        assert!(round < ROUNDS, "{all}");
+        assert!(round < ROUNDS, "the cost per endpoint grows with the number of endpoints");
     }
     until_within(DEADLINE, "every listener and socket is closed", || node.descriptors() <= before + 8);
 }

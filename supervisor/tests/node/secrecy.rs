@@ -72,14 +72,11 @@ fn core_limit(node: &Node) -> Vec<String> {
 /// A name, and what is there.
 type Text = (String, Vec<u8>);
 
-/// What others can see of the supervisor. Only root may read its environment.
-fn process(node: &Node) -> [Text; 2] {
-    ["environ", "cmdline"].map(|name| {
-        let text = fs::read(format!("/proc/{}/{name}", node.pid)).unwrap_or_default();
-        let is_hidden = name == "environ" && !rustix::process::geteuid().is_root();
-        assert!(is_hidden || !text.is_empty(), "{name} cannot be read");
-        (name.to_owned(), text)
-    })
+/// Reads a file in the supervisor's `/proc` directory.
+fn proc_file(node: &Node, name: &str) -> Text {
+    let text = fs::read(format!("/proc/{}/{name}", node.pid)).unwrap_or_default();
+    assert!(!text.is_empty(), "failed to read /proc/{}/{name}", node.pid);
+    (name.to_owned(), text)
 }
 
 /// All files of a node, logs and the last good bundles among them, but not those that its operator keeps secrets in.
@@ -105,6 +102,17 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn nothing_that_is_written_has_a_key_or_a_credential_and_there_is_no_core_file() {
+    assert_no_secret_leaks("cmdline");
+}
+
+#[test]
+#[ignore = "root: needs root to read the supervisor's /proc/PID/environ"]
+fn environment_contains_no_secret() {
+    assert_no_secret_leaks("environ");
+}
+
+/// Uses and rotates secrets, then searches for them in every written file and in `/proc/PID/<proc_name>`.
+fn assert_no_secret_leaks(proc_name: &str) {
     let both = |dir: &Path, ca: &nova_supervisor::identity::DevCa| {
         (plan().prepare)(dir, ca);
         svids::put_all(dir, ca);
@@ -143,12 +151,12 @@ fn nothing_that_is_written_has_a_key_or_a_credential_and_there_is_no_core_file()
     });
 
     assert_eq!(core_limit(&node), ["0", "0", "bytes"]);
-    let process = process(&node);
+    let process = proc_file(&node, proc_name);
     node.terminate();
     assert_eq!(node.wait_exit(), Some(0));
     let values = ALL.map(|(_, value, _)| value).into_iter().filter(|value| !value.is_empty());
     secrets.extend(values.chain([AWS, SESSION, ROTATED, UNUSABLE]).map(|value| value.as_bytes().to_vec()));
-    for (name, text) in process.into_iter().chain(written(dir)) {
+    for (name, text) in written(dir).into_iter().chain([process]) {
         for secret in &secrets {
             assert!(!holds(&text, secret), "{} is in {name}", secret.escape_ascii());
         }

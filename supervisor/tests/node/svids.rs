@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nova_harness::agent::Agent;
-use nova_harness::programs::installed;
 use nova_harness::{A, B, HTTPS, Node, Plan, X, issue, until};
 use serde_json::json;
 
@@ -92,19 +91,16 @@ fn with_all_logs_on_no_key_from_the_agent_is_in_any() {
 }
 
 /// The library that shows a program another clock.
-fn other_clock() -> Option<PathBuf> {
-    installed("faketime")?;
+fn other_clock() -> PathBuf {
     let folders = fs::read_dir("/usr/lib").expect("readable").map(|entry| entry.expect("readable").path());
     let library = folders.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|library| library.is_file());
-    if library.is_none() {
-        println!("SKIPPED: no libfaketime.so.1 below /usr/lib; cargo xtask setup installs it on Debian");
-    }
-    library
+    library.expect("libfaketime.so.1 is not under /usr/lib: run `cargo xtask test --ci`")
 }
 
 #[test]
+#[ignore = "interop: needs faketime"]
 fn a_clock_that_jumps_is_told_and_closes_no_connection() {
-    let Some(library) = other_clock() else { return };
+    let library = other_clock();
     let library: &'static str = Box::leak(library.display().to_string().into_boxed_str());
     let env = vec![
         ("LD_PRELOAD", library),

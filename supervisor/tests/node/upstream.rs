@@ -319,6 +319,7 @@ fn bytes_that_nobody_looks_at_go_out_in_tls_that_names_no_protocol() {
 }
 
 #[test]
+#[ignore = "root: needs port 443"]
 fn a_call_without_a_port_is_not_taken_to_443_where_nothing_adds_tls() {
     let bare = "  - id: x-to-bare\n    tenant: t\n    from: {workload: x}\n    to: {external: bare.test, port: 443, addresses: \
                 [NET.80/32]}\n    http: {methods: [GET], paths: ['/**']}\n    tls: none\n";
@@ -327,9 +328,7 @@ fn a_call_without_a_port_is_not_taken_to_443_where_nothing_adds_tls() {
         hosts: vec![("bare.test".to_owned(), "NET.80".to_owned())],
         ..Plan::default()
     });
-    if std::net::TcpListener::bind(format!("{}:443", node.ip(90))).is_err() {
-        return eprintln!("SKIPPED: port 443 needs a right that this user lacks");
-    }
+    std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
     let upstream = nova_harness::Upstream::http(&format!("{}:443", node.ip(80)));
     let mut link = node.proxy(X);
     assert_eq!(ask(&mut link, &get("bare.test", "/a")).status, 403);

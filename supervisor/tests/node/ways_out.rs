@@ -311,7 +311,7 @@ fn requests_in_an_inspected_tunnel_are_decided_one_by_one() {
 }
 
 #[test]
-fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
+fn tls_is_added_on_an_explicit_port() {
     let node = Node::start();
     let api = Upstream::https(
         &format!("{}:9443", node.ip(80)),
@@ -320,9 +320,13 @@ fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
     let answer = ask(&mut node.proxy(X), &get("http://api.test:9443/v1/things", "api.test:9443"));
     assert_eq!((answer.status, answer.text().as_str()), (200, "GET /v1/things HTTP/1.1"), "{answer:?}");
     assert_eq!(api.seen().len(), 1);
-    if std::net::TcpListener::bind(format!("{}:443", node.ip(90))).is_err() {
-        return eprintln!("SKIPPED: port 443 needs a right that this user lacks");
-    }
+}
+
+#[test]
+#[ignore = "root: needs port 443"]
+fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
+    let node = Node::start();
+    std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
     let up =
         Upstream::https(&format!("{}:443", node.ip(80)), &nova_harness::issue(&node.web, "spiffe://web/up", "up.test"));
     let answer = ask(&mut node.proxy(X), &get("http://up.test/a", "up.test"));

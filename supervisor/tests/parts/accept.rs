@@ -103,6 +103,7 @@ impl Drop for Over<'_> {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn new_callers_find_the_other_instance_when_one_stops() {
     if !unshared::inside_with_loopback(&new_callers_find_the_other_instance_when_one_stops) {
         return;

@@ -491,3 +491,18 @@ async fn shutting_down_gives_everything_back() {
     node.control.shutdown().await;
     assert!(node.diary.has("route- 10.64.3.11") && node.diary.has("acceptor- a:1"));
 }
+
+/// h2 closes a connection that buffers too many small DATA frames, so flow control must stop each sender before that.
+#[tokio::test]
+async fn backlog_of_small_messages_does_not_reset_stream() {
+    let (_node, _novalet, mut session) = with(Vec::new()).await;
+    let mut last = session.applied().await;
+    // Unread acknowledgements queue up first. The supervisor then stops reading, and updates queue up as well.
+    let blocked = std::time::Duration::from_secs(1);
+    while last < 50_000 && tokio::time::timeout(blocked, session.send(remove("a", 1))).await.is_ok() {
+        last += 1;
+        // Lets the transport send each message in its own frame.
+        tokio::task::yield_now().await;
+    }
+    while session.applied().await < last {}
+}

@@ -1,7 +1,7 @@
 //! The supervisor logs in to a credential store with a JWT-SVID of its own: the real Vault, over TLS.
 
 use std::fs::{Permissions, set_permissions};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,14 +65,12 @@ impl IdentitySource for Tokens {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_after_a_panic() {
-    // Below those that connections get, so that it stays free until Vault listens.
-    let first = 20_000 + u16::try_from(std::process::id() % 10_000).expect("small");
-    let mut ports = (first..32_000).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let free = ports.find(|address| TcpListener::bind(address).is_ok()).expect("a port");
+    let free = SocketAddr::from(([127, 0, 0, 1], nova_harness::free_port()));
     let ca = DevCa::generate().expect("a CA");
     let certificate = issue(&ca, "spiffe://stores/vault", "localhost");
-    let Some(vault) = Vault::start_with(Some((&free.to_string(), &certificate))) else { return };
+    let vault = Vault::start_with(Some((&free.to_string(), &certificate)));
     let key = Key::ec("k1");
     let public = STANDARD.encode([P256.as_slice(), key.public()].concat());
     let pem = format!("-----BEGIN PUBLIC KEY-----\n{public}\n-----END PUBLIC KEY-----\n");

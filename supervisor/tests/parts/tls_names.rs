@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use nova_supervisor::identity::{Crls, Federated, PeerIdentity, TrustBundles};
 use nova_supervisor::reason::Reason;
@@ -279,10 +279,12 @@ fn thousands_of_old_lists_cost_no_more_than_a_look_at_each() {
     let mut lists = vec![own.crl(&[], SystemTime::now() - Duration::from_secs(60)); 5000];
     lists.push(own.crl(&[], soon()));
     let bundles = with_crls(&own, &Ca::new("partner"), &lists, DAY);
-    let began = Instant::now();
+    // Thread CPU time does not grow while other processes run.
+    let cpu_seconds = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).tv_sec;
+    let before = cpu_seconds();
     for _look in 0..100 {
         assert!(bundles.crls().warnings(SystemTime::now()).is_empty());
-        assert!(began.elapsed() < Duration::from_secs(10), "each was compared with all others");
+        assert!(cpu_seconds() - before < 10, "each was compared with all others");
     }
 }
 

@@ -214,7 +214,7 @@ fn an_endpoint_that_goes_or_runs_another_image_ends_its_connection() {
     // A mistake in the file changes nothing.
     until("it is named", || text(&world.ask("ready", &[])).contains("endpoints.yaml"));
     assert_eq!(guest.call(GETPID), EPERM);
-    world.endpoints(", vmm_uid: 4242");
+    world.endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
     assert!(guest.is_closed());
     // What it was refused stays known.
     let denials = world.json("denials", &[]);

@@ -1,7 +1,7 @@
 //! What the supervisor dials: the relay's answers, whole streams, and nobody being there.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
 use nix::errno::Errno;
@@ -26,8 +26,6 @@ use crate::{Outcome, Report};
 const VOLUME: usize = 8 << 20;
 /// Connections at once.
 const BURST: usize = 200;
-/// "At once", in a machine that may be held up. What the kernel gives up after 2 s has another error.
-const AT_ONCE: Duration = Duration::from_secs(10);
 /// Guest port of the relay that waits for CID 2.
 const STRICT_PORT: u32 = 15090;
 
@@ -114,6 +112,7 @@ async fn burst(stand: &Stand) -> Outcome {
     Ok(format!("{} connections", streams.len()))
 }
 
+/// Checks the errno, which distinguishes an immediate refusal from the kernel's connect timeout.
 async fn refused_at_once(port: u32, cid: u32, stand: &Stand, wanted: Errno) -> Outcome {
     let start = Instant::now();
     let opened = relay_on(port).open(&stand.x_at(cid), &PortTarget::Tcp(ECHO)).await;
@@ -121,7 +120,6 @@ async fn refused_at_once(port: u32, cid: u32, stand: &Stand, wanted: Errno) -> O
     match opened {
         Err(OpenError::Guest(DialError::Transport(error))) => {
             ensure!(error.raw_os_error() == Some(wanted as i32), "{error}");
-            ensure!(took < AT_ONCE, "only after {took:?}");
             Ok(format!("{wanted} after {took:?}"))
         }
         Err(error) => Err(error.into()),

@@ -1,23 +1,35 @@
-//! A port for a program that listens later than its test chooses one.
+//! Port allocation that is exclusive across threads, processes and users.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixDatagram};
 
 use socket2::{Domain, Socket, Type};
 
-/// A port that no other test of this process gets, and that the kernel gives to nobody who leaves the choice to it: neither to
-/// an outgoing connection nor to a listener.
+/// Reserves a TCP port until this process exits. The port is below the kernel's ephemeral range, so it stays free until the
+/// program under test binds it.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Processes that run beside each other start far apart.
-    let start = std::process::id().wrapping_mul(100);
-    loop {
-        let next = start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % 16_000;
-        let port = 16_000 + u16::try_from(next).expect("small");
-        if is_free(port) {
-            return port;
+    claims("port", 16_000).map(|index| 16_000 + index).find(|port| is_free(*port)).expect("a free port")
+}
+
+/// Yields indices below `count`, and reserves each one until this process exits, at the cost of one descriptor.
+///
+/// A claim is an abstract Unix socket: it has no owner or permissions, is scoped to the network namespace, and is released
+/// even if the process is killed.
+pub(crate) fn claims(kind: &str, count: u16) -> impl Iterator<Item = u16> {
+    // Spreading the start avoids immediate reuse of an index that children of an exited test may still use.
+    let start = u16::try_from(std::process::id().wrapping_mul(101) % u32::from(count)).expect("less than count");
+    (start..count).chain(0..start).filter(move |index| {
+        let name = net::SocketAddr::from_abstract_name(format!("nova-test/{kind}/{index}")).expect("a short name");
+        match UnixDatagram::bind_addr(&name) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => false,
+            bound => {
+                std::mem::forget(bound.expect("failed to bind claim socket"));
+                true
+            }
         }
-    }
+    })
 }
 
 /// Asks with a socket that does not listen. A program that another test starts now holds a copy of it for a moment, and the copy of a

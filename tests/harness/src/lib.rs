@@ -16,6 +16,7 @@ mod guest;
 pub mod h2;
 mod hpack;
 mod http;
+pub mod latency;
 pub mod muxer;
 pub mod novalet;
 mod operators;
@@ -24,6 +25,7 @@ mod places;
 mod plan;
 pub mod programs;
 pub mod relay;
+mod reserve;
 pub mod rows;
 pub mod secure;
 pub mod spire;
@@ -35,12 +37,11 @@ pub mod vault;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
-use std::net::TcpListener;
+use std::io::Write;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -59,9 +60,10 @@ pub use free_port::free_port;
 pub use guest::{App, Guest, Link, hello, polite};
 pub use hpack::encode as hpack_of;
 pub use http::{Answer, header, read_answer, read_answer_to, read_head, read_request};
-pub use places::supervisor;
+pub use places::{supervisor, workspace_binary};
 use plan::config_text;
 pub use plan::{Plan, RULES, Source};
+pub use reserve::{free_net, free_uids};
 pub use upstream::{Upstream, server_config};
 
 /// Longer than anything here takes on a busy machine.
@@ -88,9 +90,6 @@ pub struct Node {
     audit: Mutex<AuditLog>,
 }
 
-static NODES: AtomicU32 = AtomicU32::new(0);
-/// Port on which a node's addresses are claimed. Nothing else listens there.
-const CLAIM: u16 = 14_999;
 /// While a descriptor without CLOEXEC is open, no other test of this process may start a program.
 static SPAWN: Mutex<()> = Mutex::new(());
 
@@ -352,9 +351,9 @@ impl Node {
         self.audited(1, fits).remove(0)
     }
 
-    /// Descriptors of the supervisor.
+    /// Counts the supervisor's open file descriptors. Needs root, because the supervisor is not dumpable.
     pub fn descriptors(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.pid)).map_or(0, Iterator::count)
+        fs::read_dir(format!("/proc/{}/fd", self.pid)).expect("needs root and a running supervisor").count()
     }
 
     pub fn terminate(&self) {
@@ -387,25 +386,6 @@ impl Drop for Node {
         } else {
             assert!(!log.contains("panicked"), "the supervisor panicked:\n{log}");
         }
-    }
-}
-
-/// The first three octets of addresses that no other node has, also none of a test that runs beside this process: two supervisors can
-/// listen on one address, and each would get callers of the other.
-fn free_net() -> String {
-    loop {
-        let number = NODES.fetch_add(1, Ordering::Relaxed);
-        // 250 nodes in each of these networks, and each process begins somewhere else.
-        let pid = std::process::id();
-        let net = format!("127.{}.{}", 64 + (pid + number / 250 * 37) % 150, 1 + (pid / 150 + number) % 250);
-        match TcpListener::bind(format!("{net}.254:{CLAIM}")) {
-            // Open until the process ends, as what its tests listen on.
-            Ok(claim) => std::mem::forget(claim),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => continue,
-            // Where loopback is down there is nobody else.
-            Err(_) => {}
-        }
-        return net;
     }
 }
 

@@ -7,9 +7,11 @@ pub fn supervisor() -> PathBuf {
     profile().join("nova-supervisor")
 }
 
-/// What `cargo xtask setup` has built.
-pub(crate) fn tools() -> PathBuf {
-    profile().with_file_name("nova-cache").join("tools")
+/// Returns the path of a workspace binary that cargo built together with the running test. Panics if it is missing.
+pub fn workspace_binary(name: &str) -> PathBuf {
+    let path = profile().join(name);
+    assert!(path.is_file(), "{} is missing: run `cargo test --workspace`", path.display());
+    path
 }
 
 /// The sources of the clients that are ours.

@@ -4,41 +4,38 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 pub use crate::places::clients as sources;
-use crate::places::tools;
 
 /// Longer than any client takes, even one that is compiled first.
 const LIMIT: Duration = Duration::from_secs(120);
-const GRPCURL: &str = "grpcurl-1.9.4/grpcurl";
-const SPIRE: &str = "spire-1.15.3";
-const VAULT: &str = "vault-2.0.1/bin/vault";
+const REMEDY: &str = "run `cargo xtask test --ci`";
 
-/// A program of the machine, or what the caller skips for: where nothing may be skipped that is a failure.
-pub fn installed(name: &str) -> Option<PathBuf> {
-    found(name, program(name))
+/// Finds a program like [`program`]. Panics if it is missing.
+pub fn installed(name: &str) -> PathBuf {
+    program(name).unwrap_or_else(|| panic!("{name} is not on PATH: {REMEDY}"))
 }
 
-/// A program of the machine, if it is there.
+/// Searches `PATH`, `/usr/sbin` and `/sbin` for a program.
 pub fn program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    dirs.extend(["/usr/local/go/bin", "/usr/sbin"].map(PathBuf::from));
+    dirs.extend(["/usr/sbin", "/sbin"].map(PathBuf::from));
     dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 /// The system's Python, which sees the libraries of the system. Another one on the path would not.
 pub const PYTHON: &str = "/usr/bin/python3";
 
-/// It, with a library of the system.
-pub fn python_with(library: &str) -> Option<PathBuf> {
+/// Returns [`PYTHON`]. Panics if it cannot import `library`.
+pub fn python_with(library: &str) -> PathBuf {
     let python = Path::new(PYTHON);
     let has_it = Command::new(python).args(["-c", &format!("import {library}")]).stderr(Stdio::null()).status();
-    found(&format!("{library} for Python"), has_it.is_ok_and(|status| status.success()).then(|| python.to_owned()))
+    assert!(has_it.is_ok_and(|status| status.success()), "{PYTHON} cannot import {library}: {REMEDY}");
+    python.to_owned()
 }
 
 /// A program of ours, from its source.
@@ -55,54 +52,16 @@ pub fn java_program(java: &Path, options: &[String], file: &str) -> Command {
     command
 }
 
-/// grpcurl, as `cargo xtask setup` builds it.
-pub fn grpcurl() -> Option<PathBuf> {
-    found("grpcurl", Some(tools().join(GRPCURL)).filter(|file| file.is_file()))
-}
-
-/// The folder of SPIRE's server and agent, as `cargo xtask setup` builds them.
-pub fn spire_programs() -> Option<PathBuf> {
-    let (dir, all) = (tools().join(SPIRE), ["spire-server", "spire-agent"]);
-    let is_there = all.iter().all(|program| dir.join(program).is_file());
-    installed("setpriv").and_then(|_| found("SPIRE", is_there.then_some(dir)))
-}
-
-/// HashiCorp's Vault, as `cargo xtask setup` installs it, or that of the machine.
-pub fn vault() -> Option<PathBuf> {
-    installed("setpriv")?;
-    found("vault", Some(tools().join(VAULT)).filter(|file| file.is_file()).or_else(|| program("vault")))
-}
-
 /// A server that ends with the thread that starts it, also when that is killed.
 pub(crate) fn server(program: &Path) -> Command {
-    let mut command = Command::new("setpriv");
+    let mut command = Command::new(installed("setpriv"));
     command.args(["--pdeathsig", "KILL"]).arg(program);
     command
 }
 
-/// Our clients in Go, built of the sources as they are now.
-pub fn go_clients() -> Option<PathBuf> {
-    static BUILT: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let go = installed("go")?;
-    let built = BUILT.get_or_init(|| {
-        let program = tools().join("clients/nova-clients");
-        let run = |command: &mut Command| command.current_dir(sources().join("go")).output().expect("go starts");
-        let output = run(Command::new(&go).arg("build").arg("-o").arg(&program).arg("."));
-        // Without a network there may be nothing to build them of, which is no fault of theirs.
-        let faulty = !output.status.success() && run(Command::new(&go).args(["mod", "download"])).status.success();
-        assert!(!faulty, "go build: {}", String::from_utf8_lossy(&output.stderr));
-        output.status.success().then_some(program)
-    });
-    found("Go modules of the clients", built.clone())
-}
-
-fn found(name: &str, path: Option<PathBuf>) -> Option<PathBuf> {
-    if path.is_none() {
-        let in_ci = ["CI", "NOVA_CI"].iter().any(|name| std::env::var_os(name).is_some());
-        assert!(!in_ci, "no {name}: run cargo xtask setup");
-        println!("SKIPPED: no {name}; cargo xtask setup installs it");
-    }
-    path
+/// Finds the prebuilt binary of `tests/clients/go`. Panics if it is missing.
+pub fn go_clients() -> PathBuf {
+    installed("nova-clients")
 }
 
 /// How a program ended.

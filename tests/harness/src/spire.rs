@@ -6,7 +6,6 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, Usage, identify};
@@ -18,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::config_with;
 use crate::places::spire_files;
-use crate::programs::{Running, server, spire_programs};
+use crate::programs::{Running, installed, server};
 
 /// Two programs of a hundred megabytes start, make a database and attest.
 const START: Duration = Duration::from_secs(60);
@@ -27,12 +26,9 @@ const NODE: &str = "/node";
 /// Who may ask for the SVIDs of others: tests/spire/agent.conf says so.
 const DELEGATE: &str = "/nova/supervisor";
 
-static SERVERS: AtomicU32 = AtomicU32::new(0);
-
 pub struct Spire {
     pub trust_domain: String,
     dir: TempDir,
-    programs: PathBuf,
     /// Of its own, so that two servers never want the same port.
     address: String,
     server: Option<Running>,
@@ -40,30 +36,27 @@ pub struct Spire {
 }
 
 impl Spire {
-    /// A server and an agent that know the supervisor, and nobody else. None where SPIRE is not built: the test is skipped.
-    pub fn start(trust_domain: &str) -> Option<Self> {
-        let mut spire = Self::server(trust_domain)?;
+    /// A server and an agent that know the supervisor, and nobody else. Panics if SPIRE is not installed.
+    pub fn start(trust_domain: &str) -> Self {
+        let mut spire = Self::server(trust_domain);
         fs::write(spire.file("bundle.pem"), spire.bundle()).expect("written");
         spire.start_agent();
         let selector = format!("unix:uid:{}", nix::unistd::geteuid());
         spire.register("create", "delegate", (DELEGATE, &selector), 3600, &[]);
-        Some(spire)
+        spire
     }
 
     /// A server alone: another trust domain.
-    pub fn server(trust_domain: &str) -> Option<Self> {
-        let programs = spire_programs()?;
-        let (pid, number) = (std::process::id(), SERVERS.fetch_add(1, Ordering::Relaxed));
-        // Nodes have the networks below.
-        let address = format!("127.{}.{}.{}", 216 + pid / 250 % 38, 1 + pid % 250, 1 + number);
+    pub fn server(trust_domain: &str) -> Self {
+        let address = format!("{}.1", crate::free_net());
         let dir = tempfile::tempdir().expect("a folder");
         let trust_domain = trust_domain.to_owned();
-        let mut spire = Self { trust_domain, dir, programs, address, server: None, agent: None };
+        let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
         for folder in ["server", "agent", "minted"] {
             fs::create_dir(spire.file(folder)).expect("made");
         }
         spire.start_server();
-        Some(spire)
+        spire
     }
 
     /// The section `[identity]` of a supervisor.
@@ -175,7 +168,7 @@ impl Spire {
     }
 
     fn try_ask(&self, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(self.programs.join("spire-server"));
+        let mut command = Command::new(installed("spire-server"));
         let output =
             command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().expect("it is there");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -190,7 +183,7 @@ impl Spire {
     fn run(&self, program: &str, arguments: &[String]) -> Running {
         let config = spire_files().join(program.replace("spire-", "")).with_extension("conf");
         let log = OpenOptions::new().create(true).append(true).open(self.log(program)).expect("a file");
-        let mut command = server(&self.programs.join(program));
+        let mut command = server(&installed(program));
         command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());
         command.env("ADDRESS", &self.address).env("TRUST_DOMAIN", &self.trust_domain);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor")).stderr(log);

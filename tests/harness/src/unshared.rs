@@ -3,6 +3,8 @@
 use std::any::type_name_of_val;
 use std::process::{Command, Output};
 
+use crate::programs::installed;
+
 /// Set in the copy of the test that runs inside, to the test's name.
 pub const INSIDE: &str = "NOVA_TEST_INSIDE";
 
@@ -13,40 +15,37 @@ pub fn inside<T: Fn()>(test: &T) -> bool {
 
 /// As [`inside`], where a shell first does `prepare`.
 pub fn inside_with<T: Fn()>(test: &T, prepare: &str) -> bool {
-    again(test, prepare, "-Urn", "no user and network namespaces, or no ip", "ip link")
+    again(test, prepare, "-Urn")
 }
 
 /// As [`inside`], with mounts of its own instead of a network.
 pub fn inside_with_mounts<T: Fn()>(test: &T) -> bool {
-    again(test, "true", "-Urm", "no user and mount namespaces", "mount -t tmpfs none /mnt")
+    again(test, "true", "-Urm")
 }
 
-/// `probe` is what the test needs inside; `lack` says what is missing where it fails.
-fn again<T: Fn()>(test: &T, prepare: &str, namespaces: &str, lack: &str, probe: &str) -> bool {
+/// Like [`inside`], but creates only a user namespace.
+pub fn inside_user_namespace<T: Fn()>(test: &T) -> bool {
+    again(test, "true", "-Ur")
+}
+
+/// Re-executes `test` under `unshare`. Panics unless the child runs exactly that test and passes.
+fn again<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     // As the test's binary calls it: the first part is that of the crate.
     let test = type_name_of_val(test).split_once("::").map_or("", |(_, name)| name);
     if std::env::var(INSIDE).as_deref() == Ok(test) {
         return true;
     }
     let prepared = format!("{prepare} && exec unshare {namespaces} -- \"$@\"");
-    let probe: Vec<&str> = ["-c", &prepared, "sh"].into_iter().chain(probe.split(' ')).collect();
-    let probe = run("sh", &probe);
-    if !probe.status.success() {
-        let why = String::from_utf8_lossy(&probe.stderr);
-        assert!(std::env::var_os("NOVA_CI").is_none(), "{lack}: {why}");
-        println!("SKIPPED: {test}: {lack}: {why}");
-        return false;
-    }
     let myself = std::env::current_exe().expect("the test binary");
     let output = Command::new("sh")
         .args(["-c", &prepared, "sh"])
         .arg(myself)
-        .args(["--exact", test, "--nocapture", "--test-threads=1"])
+        .args(["--exact", test, "--include-ignored", "--nocapture", "--test-threads=1"])
         .env(INSIDE, test)
         .output()
         .expect("sh runs");
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && text.contains("1 passed"), "inside the namespace:\n{text}");
+    assert!(output.status.success() && text.contains(" 1 passed"), "test failed under `unshare {namespaces}`:\n{text}");
     false
 }
 
@@ -67,5 +66,5 @@ pub fn ip(args: &str) {
 
 /// Runs a program to its end.
 pub fn run(program: &str, args: &[&str]) -> Output {
-    Command::new(program).args(args).output().unwrap_or_else(|error| panic!("{program}: {error}"))
+    Command::new(installed(program)).args(args).output().unwrap_or_else(|error| panic!("{program}: {error}"))
 }

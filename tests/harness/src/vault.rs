@@ -29,15 +29,15 @@ pub struct Vault {
 }
 
 impl Vault {
-    /// A fresh store of kind KV version 2 at `secret`, with the policy `nova` and a token for it in a file. `None`: the program is
-    /// missing, and the caller skips.
-    pub fn start() -> Option<Self> {
+    /// A fresh store of kind KV version 2 at `secret`, with the policy `nova` and a token for it in a file. Panics if Vault
+    /// is not installed.
+    pub fn start() -> Self {
         Self::start_with(None)
     }
 
     /// The same, which also listens at an address, with this certificate.
-    pub fn start_with(tls: Option<(&str, &Issued)>) -> Option<Self> {
-        let program = programs::vault()?;
+    pub fn start_with(tls: Option<(&str, &Issued)>) -> Self {
+        let program = programs::installed("vault");
         let dir = tempfile::tempdir().expect("a folder");
         let at = |name: &str| dir.path().join(name);
         let mut listeners = vec![json!({"unix": {"address": at("vault.sock")}})];
@@ -57,7 +57,7 @@ impl Vault {
         let mut vault = Self { program, dir, process: None, root: String::new(), unseal: String::new() };
         vault.run();
         vault.set_up();
-        Some(vault)
+        vault
     }
 
     /// Starts the program on what is on disk, and waits until it answers. It is sealed.
@@ -65,7 +65,7 @@ impl Vault {
         let log = File::create(self.dir.path().join("log")).expect("a file");
         let mut command = programs::server(&self.program);
         command.arg("server").arg("-config").arg(self.dir.path().join("vault.json"));
-        // Vault takes settings from its environment; setpriv is found by PATH.
+        // Vault takes settings from its environment.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stderr(log.try_clone().expect("a descriptor")).stdout(log);
         self.process = Some(Running(command.spawn().expect("vault starts")));

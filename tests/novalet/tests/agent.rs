@@ -1,19 +1,17 @@
 //! The agent as a process: follows its file, walks pods through their lives in the right order, leaves nothing behind.
-#![allow(clippy::panic, reason = "a test says what it saw")]
-
-mod common;
 
 use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
-use common::{Agent, Supervisor, placement, until};
 use nova_novalet::history::Step;
 use nova_novalet::operator::{Request, Status};
 use nova_novalet::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
+
+use crate::common::{Agent, Supervisor, placement, until};
 
 fn steps(status: &Status, pod: &str) -> Vec<Step> {
     status.history.iter().filter(|event| event.pod_uid == pod).map(|event| event.step).collect()

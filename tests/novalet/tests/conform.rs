@@ -1,11 +1,7 @@
 //! The conformance command: the reference agent keeps every rule, and agents that are broken on purpose are found out.
-#![allow(clippy::panic, reason = "a test says what it saw")]
-
-mod common;
 
 use std::process::{Child, Command, Stdio};
 
-use common::{Agent, placement};
 use nova_novalet::conform::{self, ConformOptions, Outcome, Play, Rule};
 use nova_novalet::operator::{Request, Status as NodeStatus};
 use nova_novalet::pods::Phase;
@@ -18,6 +14,8 @@ use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request as Call, Response, Status, Streaming};
+
+use crate::common::{Agent, placement};
 
 /// A program that ends with the test.
 struct Program(Child);

@@ -1,14 +1,12 @@
 //! Pods that serve on a Unix socket: as containers, what supervisors are told of them; in a guest, that they are called there.
 
-mod common;
-mod stand;
-
 use std::process::Command;
 
-use common::{Agent, Supervisor, placement};
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::{Phase, State, UdsCarrier};
-use stand::Stand;
+
+use crate::common::{Agent, Supervisor, placement};
+use crate::stand::Stand;
 
 const POLICY: &str = "socket_policies: [{name: all, workload_id: a, uds_socket: uds/app.sock}]\n";
 
@@ -70,11 +68,9 @@ async fn a_node_without_delivery_to_sockets_says_so_in_the_pods_status() {
 }
 
 #[test]
+#[ignore = "interop: needs Python and user namespaces"]
 fn an_app_in_a_guest_is_called_on_a_socket_that_is_open_to_its_group_alone() {
-    if Command::new("python3").arg("--version").output().is_err() {
-        assert!(std::env::var_os("NOVA_CI").is_none(), "python3 is not installed");
-        return println!("SKIPPED: an_app_in_a_guest_is_called_on_a_socket: python3 is not installed");
-    }
+    Command::new("python3").arg("--version").output().expect("python3 is not on PATH: run `cargo xtask test --ci`");
     let more = format!(
         "    ports: [{{name: raw, port: 5432, target_unix: app.sock, mode: tcp, protocol: tcp}}]\n    \
          guest: {{command: [python3, -c, {APP:?}]}}\n"

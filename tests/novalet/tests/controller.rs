@@ -1,13 +1,9 @@
 //! Placements that a controller makes, and what it hears of them.
-#![allow(clippy::panic, reason = "a test says what it saw")]
-
-mod common;
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use common::{Agent, DEADLINE, Supervisor};
 use nova_novalet::capability::LABEL;
 use nova_proto::control::endpoint_update::Op as Told;
 use nova_proto::control::supervisor_ack::Kind as Said;
@@ -23,6 +19,8 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::common::{Agent, DEADLINE, Supervisor};
 
 type Updates = mpsc::Receiver<Result<Assignments, Status>>;
 

@@ -1,15 +1,10 @@
 //! What the supervisor of one workload gets from the node agent, and that it gets nothing else.
-#![allow(clippy::panic, reason = "a test says what it saw")]
-
-mod common;
-mod spire;
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use common::{Agent, DEADLINE, Supervisor, placement, until};
 use nova_novalet::dedicated::{self, Instance, Sources};
 use nova_novalet::sockets;
 use nova_novalet::table::Table;
@@ -22,12 +17,14 @@ use nova_proto::delegated_identity::{
     SubscribeToX509sviDsRequest,
 };
 use serde_json::Value;
-use spire::Spire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
+
+use crate::common::{Agent, DEADLINE, Supervisor, placement, until};
+use crate::spire::Spire;
 
 /// An agent that serves the supervisor of `service-a`, which has one pod; `service-b` has one of its own, and `c` shares.
 struct Setup {

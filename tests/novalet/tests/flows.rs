@@ -1,14 +1,13 @@
 //! Flows of Open vSwitch over a restart of the agent. Two scripts stand for the switch and for the way to the VPC.
 
-mod common;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use common::{Agent, Supervisor, placement};
 use nova_novalet::history::Step;
 use nova_novalet::operator::Status;
 use nova_proto::control::{Phase, State};
+
+use crate::common::{Agent, Supervisor, placement};
 
 const OPTIONS: [&str; 7] =
     ["--keep", "--ovs-bridge", "br-wl", "--ovs-gateway-mac", "02:00:00:00:00:01", "--ovs-resolver", "10.64.99.53"];

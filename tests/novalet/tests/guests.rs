@@ -1,13 +1,9 @@
 //! Process guests are owned: whatever ends the agent ends them.
 
-mod common;
-mod stand;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use common::{Agent, Supervisor, placement, until, write_program};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_novalet::history::Step;
@@ -15,12 +11,15 @@ use nova_novalet::launch::Launch;
 use nova_novalet::operator::Request;
 use nova_novalet::pods::Phase as PodPhase;
 use nova_proto::control::Phase;
-use stand::Stand;
+
+use crate::common::{Agent, Supervisor, placement, until, write_program};
+use crate::stand::Stand;
 
 /// Rootless: a user namespace in which we are root, as the demo does it.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
 #[tokio::test]
+#[ignore = "interop: needs busybox and user namespaces"]
 async fn with_external_routes_the_route_comes_with_the_svid_and_goes_after_the_endpoint() {
     let folder = tempfile::tempdir().expect("a folder");
     let in_node = [&ROOTLESS[..], &["sh", "-c", "busybox ip link set lo up && exec \"$@\"", "sh"]].concat();
@@ -47,6 +46,7 @@ async fn with_external_routes_the_route_comes_with_the_svid_and_goes_after_the_e
 }
 
 #[test]
+#[ignore = "interop: needs busybox and user namespaces"]
 fn a_real_supervisor_and_the_agent_do_not_wait_for_each_other_with_external_routes() {
     let mut node = Stand::start_apart(&[("a", 21, "")]);
     let status = node.until_running();
@@ -55,6 +55,7 @@ fn a_real_supervisor_and_the_agent_do_not_wait_for_each_other_with_external_rout
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_app_can_finish_before_its_guest_is_stopped() {
     let script = "trap 'echo finished; exit' TERM; echo begun; while :; do sleep 0.1; done";
     let app = format!("    guest: {{command: [/bin/sh, -c, \"{script}\"]}}\n");
@@ -68,6 +69,7 @@ fn an_app_can_finish_before_its_guest_is_stopped() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_muxer_follows_no_link_that_a_supervisor_has_put_into_the_pods_folder() {
     let folder = tempfile::tempdir().expect("a folder");
     let pod = folder.path().join("pod");
@@ -120,6 +122,7 @@ fn marked(folder: &Path) -> Vec<i32> {
 const BUSY: &str = "#!/bin/sh\nsleep 1000 &\n(trap '' TERM; sleep 1000) &\nsleep 1000\n";
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn kill_9_of_the_agent_leaves_no_process_behind() {
     let agent = agent(BUSY);
     agent.until("told pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
@@ -131,6 +134,7 @@ fn kill_9_of_the_agent_leaves_no_process_behind() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn sigterm_ends_guests_and_muxers_before_the_agent_ends() {
     let mut agent = agent(BUSY);
     agent.until("told pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
@@ -142,6 +146,7 @@ fn sigterm_ends_guests_and_muxers_before_the_agent_ends() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_guest_that_ends_by_itself_is_reported_and_started_only_when_somebody_asks() {
     let agent = agent("#!/bin/sh\nexit 3\n");
     let status = agent.until("failed", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Failed));
@@ -151,11 +156,12 @@ fn a_guest_that_ends_by_itself_is_reported_and_started_only_when_somebody_asks()
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_process_guest_sees_only_lo_and_neither_our_folders_nor_those_of_other_pods() {
     let script = "#!/bin/sh\ncat /proc/net/dev; ls /run; ls -A @ROOT@ @RUN@; echo written > /etc/hosts && cat /etc/hosts\n\
                   grep -c boot_token /run/nova/guest.json; touch /run/nova/bin/x || echo read-only; echo done; sleep 1000\n";
-    // Not under /tmp, which is covered anyway.
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    // The guest gets a fresh /tmp, which would hide the directory anyway. target/ may be under /tmp, or too long for a socket path.
+    let folder = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let hosts = fs::read_to_string("/etc/hosts").expect("hosts");
     let bin = folder.path().join("bin");
     fs::create_dir(&bin).expect("a folder");
@@ -177,6 +183,7 @@ fn a_process_guest_sees_only_lo_and_neither_our_folders_nor_those_of_other_pods(
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn in_the_folder_of_the_apps_sockets_no_link_is_followed_and_its_group_may_enter() {
     let agent = agent(
         "#!/bin/sh\ngrep ' /run/nova/sockets ' /proc/self/mountinfo\nstat -c 'mode %a' /run/nova/sockets\n\

@@ -1,32 +1,22 @@
 //! A dedicated workload gets a supervisor of its own from the agent.
 
-mod common;
-mod stand;
-
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use common::{left, until};
-use stand::Stand;
+use crate::common::{left, until};
+use crate::stand::Stand;
 
 const SHARED: (&str, u8, &str) = ("shared", 21, "");
 const OWN: (&str, u8, &str) = ("own", 22, "    isolation: dedicated\n");
 const NEXT: (&str, u8, &str) = ("next", 23, "    isolation: dedicated\n");
 const INSTANCES: [&str; 4] = ["--dedicated-config", "DIR/supervisor.toml", "--dedicated-dir", "DIR/instances"];
 
-/// The first of ten users for the supervisors here. Whatever runs as one of them ends, so they are neither those of services or containers nor
-/// those of another run.
-fn first_user() -> u32 {
-    80_000 + std::process::id() % 1_000 * 10
-}
-
 #[test]
+#[ignore = "root: needs root"]
 fn a_dedicated_pod_has_its_own_supervisor_and_the_shared_one_has_none_of_its_sockets() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can start a supervisor as somebody else, and see its sockets");
-    }
-    let first = first_user();
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    let first = nova_harness::free_uids();
     let users = format!("{first}-{}", first + 8);
     let more = ["--keep", "--dedicated-users", &users];
     let mut node = Stand::start(&[SHARED, OWN], &[&INSTANCES[..], &more].concat());
@@ -64,11 +54,10 @@ fn a_dedicated_pod_has_its_own_supervisor_and_the_shared_one_has_none_of_its_soc
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn what_a_supervisor_has_left_behind_ends_before_the_next_workload_gets_its_user() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can start a supervisor as somebody else");
-    }
-    let user = first_user() + 9;
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    let user = nova_harness::free_uids();
     let users = format!("{user}-{user}");
     let mut node = Stand::start(&[OWN], &[&INSTANCES[..], &["--dedicated-users", &users]].concat());
     node.until_running();
@@ -85,6 +74,7 @@ fn what_a_supervisor_has_left_behind_ends_before_the_next_workload_gets_its_user
 }
 
 #[test]
+#[ignore = "root: needs root, because /tmp has an untrusted owner in a user namespace"]
 fn a_supervisor_that_cannot_be_taken_over_serves_on_until_it_can() {
     let mut node = Stand::start(&[OWN], &[&INSTANCES[..], &["--keep"]].concat());
     let own = Stand::supervisor(&node.until_running(), "own");

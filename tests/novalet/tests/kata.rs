@@ -1,14 +1,11 @@
 //! Pods of Kata Containers: the shim is played, and the guest is a real nova-init behind the emulated muxer.
 
-mod common;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use common::{Agent, Supervisor, placement};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_novalet::failure::Failure;
@@ -20,6 +17,8 @@ use nova_novalet::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use serde_json::json;
+
+use crate::common::{Agent, Supervisor, placement};
 
 /// The shim of a sandbox whose machine is behind `muxer`.
 fn play_shim(folder: &Path, muxer: &Path) {
@@ -65,6 +64,7 @@ fn programs() -> PathBuf {
 }
 
 #[tokio::test]
+#[ignore = "userns: needs user namespaces"]
 async fn containers_wait_for_the_agents_configuration_and_never_start_where_the_guest_had_one_before() {
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path().to_owned();

@@ -1,11 +1,7 @@
 //! With `--keep`, guests and supervisors outlive the agent.
 
-mod common;
-mod stand;
-
 use std::fs;
 
-use common::{Agent, Supervisor, left, placement, until, write_program};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_novalet::history::{Event, Step};
@@ -13,7 +9,9 @@ use nova_novalet::operator::{Request, Status};
 use nova_novalet::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, Phase, State};
-use stand::Stand;
+
+use crate::common::{Agent, Supervisor, left, placement, until, write_program};
+use crate::stand::Stand;
 
 /// Rootless, as the demo does it.
 const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
@@ -28,6 +26,7 @@ fn has(status: &Status, step: Step) -> bool {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn after_kill_9_the_next_agent_goes_on_and_no_connection_notices() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
     let before = node.until_running();
@@ -46,6 +45,7 @@ fn after_kill_9_the_next_agent_goes_on_and_no_connection_notices() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_supervisor_that_dies_is_started_again_and_serves_the_same_guests() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
     let before = node.until_running();
@@ -61,6 +61,7 @@ fn a_supervisor_that_dies_is_started_again_and_serves_the_same_guests() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn without_keep_a_supervisor_ends_with_the_agent_also_when_that_is_killed() {
     let mut node = Stand::start(&[("a", 21, "")], &[]);
     node.until_running();
@@ -69,6 +70,7 @@ fn without_keep_a_supervisor_ends_with_the_agent_also_when_that_is_killed() {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn what_a_damaged_record_was_about_ends_and_begins_anew_above_its_last_generation() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
     // First the supervisor goes on, and knows which generation there was.
@@ -93,6 +95,7 @@ fn what_a_damaged_record_was_about_ends_and_begins_anew_above_its_last_generatio
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn whoever_keeps_nothing_ends_what_was_kept_and_the_other_way_round() {
     let mut node = Stand::start(&[("a", 21, "")], &["--keep"]);
     for keeps in [false, true] {
@@ -217,6 +220,7 @@ fn with_guests() -> (Agent, Vec<String>) {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn what_died_without_an_agent_starts_one_generation_higher_and_what_is_not_placed_any_more_ends() {
     let (mut agent, more) = with_guests();
     let words: Vec<&str> = more.iter().map(String::as_str).collect();

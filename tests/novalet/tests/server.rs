@@ -1,15 +1,13 @@
 //! The control protocol as a supervisor sees it, over a real socket.
-#![allow(clippy::panic, reason = "a test says what it saw")]
-
-mod common;
 
 use std::sync::Arc;
 
-use common::Supervisor;
 use nova_novalet::{server, sockets, table::Table};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::{Applied, Endpoint, Hello, Phase};
+
+use crate::common::Supervisor;
 
 struct Setup {
     folder: tempfile::TempDir,
@@ -107,7 +105,7 @@ async fn answers_are_kept_per_endpoint_and_slot_and_a_second_session_of_a_slot_t
             changes.changed().await.expect("the table lives");
         }
     };
-    tokio::time::timeout(common::DEADLINE, seen).await.expect("in time");
+    tokio::time::timeout(crate::common::DEADLINE, seen).await.expect("in time");
     assert!(setup.table.any_reached("p", 1, &[Phase::Healthy]));
     let mut second = Supervisor::connect(&setup.socket(), 0).await;
     assert!(matches!(second.next().await.op, Some(Op::Snapshot(_))));

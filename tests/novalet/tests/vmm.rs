@@ -12,8 +12,6 @@ use nova_novalet::launch::Launch;
 
 /// Users of two VMMs.
 const USERS: [u32; 2] = [70_011, 70_012];
-/// Users that nothing else runs as, here or in other tests.
-const LEFT: [u32; 2] = [70_021, 70_022];
 
 /// Runs a command as a part of a VMM.
 fn run_as_vmm(wrapper: &[&str], user: Option<u32>, command: &[&str]) -> Output {
@@ -28,6 +26,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_vmm_runs_under_a_filter_that_holds() {
     let rootless = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
     let status = run_as_vmm(&rootless, None, &["/bin/cat", "/proc/self/status"]);
@@ -39,10 +38,9 @@ fn a_vmm_runs_under_a_filter_that_holds() {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn a_vmm_is_handed_the_one_device_that_its_user_cannot_open() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can start a VMM as somebody else");
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let device = tempfile::NamedTempFile::new().expect("a file that only root can open");
     fs::write(device.path(), "the device\n").expect("written");
     let path = device.path().to_str().expect("a name");
@@ -53,15 +51,15 @@ fn a_vmm_is_handed_the_one_device_that_its_user_cannot_open() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn what_a_vmm_has_left_behind_ends_before_the_next_one_gets_its_user() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can start programs as somebody else");
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     // They end with this test, however that ends.
     let start = |user: u32| Command::new("cat").stdin(Stdio::piped()).uid(user).gid(user).spawn().expect("starts");
-    let [mut left, mut others] = LEFT.map(start);
-    let users = Users::new(Some(IdRange { first: LEFT[0], last: LEFT[0] }), env!("CARGO_BIN_EXE_novalet-ref").into());
-    assert_eq!(users.give("next").await, Ok(Some(LEFT[0])));
+    let user = nova_harness::free_uids();
+    let [mut left, mut others] = [user, user + 1].map(start);
+    let users = Users::new(Some(IdRange { first: user, last: user }), env!("CARGO_BIN_EXE_novalet-ref").into());
+    assert_eq!(users.give("next").await, Ok(Some(user)));
     assert!(left.try_wait().expect("a child").is_some(), "it would read the image of the next pod");
     assert!(others.try_wait().expect("a child").is_none(), "another pod's goes on");
     others.kill().and_then(|()| others.wait()).expect("killed");
@@ -74,10 +72,9 @@ fn folders(root: &Path, pod: &str, user: u32) -> PodFolders {
 }
 
 #[test]
+#[ignore = "root: needs root"]
 fn a_vmm_reaches_its_own_folders_and_neither_those_of_other_pods_nor_the_nodes_sockets() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: only root can start a VMM as somebody else");
-    }
+    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path();
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("its mode");

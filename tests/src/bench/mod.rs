@@ -56,9 +56,6 @@ pub struct Args {
     /// Envoy, for `egress`
     #[arg(long, required_if_eq("what", "egress"))]
     envoy: Option<PathBuf>,
-    /// Binaries and tools for microVMs as JSON, for `syscalls`
-    #[arg(long, required_if_eq("what", "syscalls"))]
-    stage: Option<String>,
     /// Seconds of each measurement
     #[arg(long, default_value_t = 6)]
     seconds: u64,

@@ -70,7 +70,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Side::Outer(code) => return Ok(code),
         Side::Inner(run_dir) => run_dir,
     };
-    let stage: Stage = serde_json::from_str(args.stage.as_deref().context("--stage says where everything is")?)?;
+    let stage = Stage::from_env()?;
     let programs = [stage.host("nova-supervisor")];
     let setup = Setup { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keeps_guests: false };
     let mut node = Node::start(&stage, &setup, &run_dir)?;

@@ -50,7 +50,7 @@ enum HostCommand {
     /// A node in trouble while it is used, and whether its books balance afterwards, as JSON
     Chaos(chaos::Args),
     /// A node behind Open vSwitch, and what comes through
-    Ovs(ovs::Args),
+    Ovs,
     /// Runs a command in a guest of a lab that was kept
     InGuest(lab::guest::InGuest),
     /// The checks of a node in a virtual machine of its own; runs only there
@@ -89,7 +89,7 @@ fn host(command: HostCommand) -> anyhow::Result<ExitCode> {
         HostCommand::Bench(args) => return bench::run(&args),
         HostCommand::Upgrade(args) => return upgrade::run(&args),
         HostCommand::Chaos(args) => return chaos::run(&args),
-        HostCommand::Ovs(args) => return ovs::run(&args),
+        HostCommand::Ovs => return ovs::run(),
         HostCommand::InGuest(args) => return lab::guest::in_guest(&args),
         HostCommand::NodeVm(args) => node_vm::run(&args),
         HostCommand::Enter(args) => lab::spawn::enter(&args),

@@ -49,9 +49,6 @@ const SMALL_DISK: &str = "size=160m,mode=0755";
 /// Arguments of `nova-lab chaos`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where the binaries are, as `cargo xtask stage` prints it
-    #[arg(long)]
-    stage: Option<String>,
     /// Repeats the run that printed this seed
     #[arg(long)]
     seed: Option<u64>,
@@ -90,10 +87,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Side::Outer(code) => return Ok(code),
         Side::Inner(run_dir) => run_dir,
     };
-    let stage = match &args.stage {
-        Some(text) => serde_json::from_str(text)?,
-        None => Stage::prepare(GuestKind::Process)?,
-    };
+    let stage = Stage::from_env()?;
     let seed = args.seed.map_or_else(random, Ok)?;
     eprintln!("seed {seed}: NOVA_CHAOS_SEED={seed} repeats this run");
     make_small_disk(&run_dir.join("node-b"))?;

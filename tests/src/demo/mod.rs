@@ -27,9 +27,6 @@ pub struct Args {
     /// What the guests are
     #[arg(long, value_enum, default_value = "process")]
     pub guest: GuestKind,
-    /// Where the binaries are, as `cargo xtask stage` prints it
-    #[arg(long)]
-    stage: Option<String>,
     /// Take the workloads' identities from a real SPIRE
     #[arg(long)]
     spire: bool,
@@ -138,10 +135,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Side::Inner(run_dir) => run_dir,
     };
     eprintln!("run folder {}", run_dir.display());
-    let stage = match &args.stage {
-        Some(text) => serde_json::from_str(text)?,
-        None => Stage::prepare(args.guest)?,
-    };
+    let stage = Stage::from_env()?;
     let programs = [stage.host("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
     let setup = Setup { kind: args.guest, issuer, programs: &programs, keeps_guests: false };

@@ -54,7 +54,7 @@ impl Node {
     /// # Errors
     /// When a part does not come up. What it said is on standard error.
     pub fn start(stage: &Stage, network: &Value) -> anyhow::Result<Self> {
-        let tools = stage.kubernetes.as_ref().context("no kubelet; run cargo xtask setup kubernetes")?;
+        let tools = stage.kubernetes.as_ref().context("no kubelet; run `cargo xtask test --ci`")?;
         let mut keeper = Command::new(scripts().join("node.sh"))
             .env("KUBERNETES", &tools.programs)
             .env("PACKAGES", &tools.packages)

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -171,13 +171,6 @@ pub fn how_to_enter(guest: GuestKind) -> String {
     let outer = std::env::var(OUTER).unwrap_or_default();
     let user = if guest == GuestKind::Process { " --user --preserve-credentials" } else { "" };
     format!("nsenter --target $(pgrep -P {outer}){user} --mount --pid --net --")
-}
-
-/// Whether this machine lets us make namespaces for process guests at all.
-#[must_use]
-pub fn can_isolate() -> bool {
-    let probe = ["--user", "--map-root-user", "--net", "--mount", "--pid", "--fork", "true"];
-    Command::new("unshare").args(probe).output().is_ok_and(|output| output.status.success())
 }
 
 #[cfg(test)]

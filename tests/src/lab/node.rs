@@ -424,13 +424,12 @@ fn start_novalet(
         let uid = SUPERVISOR_UID.to_string();
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
         argv.extend(["--vmm-users".into(), VMM_USERS.into()]);
-        for (option, path) in [
-            ("--qemu", &stage.qemu),
-            ("--kernel", &stage.kernel),
-            ("--modules", &stage.modules),
-            ("--vhost-device-vsock", &stage.vhost_device_vsock),
-        ] {
-            argv.extend([option.into(), text(path.clone().context("the stage has no tools for microVMs")?)]);
+        let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
+        argv.extend(["--qemu".into(), text(tool(&stage.qemu)?), "--modules".into(), text(tool(&stage.modules)?)]);
+        // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
+        for (name, path) in [("kernel", &stage.kernel), ("vhost-device-vsock", &stage.vhost_device_vsock)] {
+            std::fs::copy(tool(path)?, run_dir.join(name))?;
+            argv.extend([format!("--{name}"), text(run_dir.join(name))]);
         }
         // As images have them for the sockets of their programs.
         let folder = format!("{}=/run/of-image/file", run_dir.join("node/placements.yaml").display());
@@ -455,6 +454,7 @@ fn start_spire(
     run_dir: &Path,
     logs: &Path,
 ) -> anyhow::Result<Identities> {
-    let programs = stage.spire.as_deref().context("no SPIRE; run cargo xtask setup spire")?;
+    let programs =
+        stage.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask demo --spire`")?;
     Spire::start(programs, net.node, run_dir, logs, run_as(kind)).map(Identities::Spire)
 }

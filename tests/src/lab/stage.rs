@@ -1,11 +1,9 @@
-//! Where the binaries are: what `cargo xtask stage` prints.
+//! Locations of binaries and tools. `cargo xtask` passes the tools as JSON in `NOVA_STAGE`.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::OnceLock;
+use std::path::PathBuf;
 
-use anyhow::{Context, bail};
-use serde::{Deserialize, Serialize};
+use anyhow::Context;
+use serde::Deserialize;
 
 /// What a guest is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -28,9 +26,10 @@ impl GuestKind {
 }
 
 /// The binaries and tools of one run.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub struct Stage {
     /// Folder of our binaries, for the host and for guests.
+    #[serde(skip)]
     pub bins: PathBuf,
     /// QEMU.
     pub qemu: Option<PathBuf>,
@@ -42,14 +41,16 @@ pub struct Stage {
     pub vhost_device_vsock: Option<PathBuf>,
     /// Folder of SPIRE's server and agent, if they are built.
     pub spire: Option<PathBuf>,
-    /// An earlier build of the supervisor, if it is there.
+    /// Directory of optimized binaries, for the node VM.
+    pub optimized: Option<PathBuf>,
+    /// The supervisor of the latest release, if there is one.
     pub previous: Option<PathBuf>,
     /// What a Kubernetes node is made of, if it is there.
     pub kubernetes: Option<NodeTools>,
 }
 
 /// What a Kubernetes node is made of.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub struct NodeTools {
     /// Folder of kubelet and kube-apiserver.
     pub programs: PathBuf,
@@ -58,45 +59,16 @@ pub struct NodeTools {
 }
 
 impl Stage {
-    /// Builds what is missing and says where everything is.
+    /// Reads `NOVA_STAGE`. Without it only our own binaries are available, which is enough for process guests.
     ///
     /// # Errors
-    /// When something cannot be built or installed.
-    pub fn prepare(guest: GuestKind) -> anyhow::Result<Self> {
-        Self::ask(&["--guest", guest.name()])
-    }
-
-    /// As [`Self::prepare`], with optimised binaries: for machines that are slower than ours by far.
-    ///
-    /// # Errors
-    /// When something cannot be built or installed.
-    pub fn optimised(guest: GuestKind) -> anyhow::Result<Self> {
-        Self::ask(&["--guest", guest.name(), "--release"])
-    }
-
-    fn ask(arguments: &[&str]) -> anyhow::Result<Self> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the workspace")?;
-        let output = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"))
-            .args(["xtask", "stage"])
-            .args(arguments)
-            .current_dir(root)
-            .output()
-            .context("cargo xtask stage")?;
-        if !output.status.success() {
-            bail!("cargo xtask stage failed:\n{}", String::from_utf8_lossy(&output.stderr));
-        }
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-
-    /// As [`Self::prepare`], once per process.
-    ///
-    /// # Errors
-    /// When something could not be built or installed.
-    pub fn shared(guest: GuestKind) -> anyhow::Result<&'static Self> {
-        static STAGES: [OnceLock<Result<Stage, String>>; 2] = [const { OnceLock::new() }; 2];
-        let stage = STAGES[usize::from(guest == GuestKind::Microvm)]
-            .get_or_init(|| Self::prepare(guest).map_err(|error| format!("{error:#}")));
-        stage.as_ref().map_err(|error| anyhow::anyhow!("{error}"))
+    /// If the variable is malformed or the current executable cannot be located.
+    pub fn from_env() -> anyhow::Result<Self> {
+        let tools = serde_json::from_str(std::env::var("NOVA_STAGE").as_deref().unwrap_or("{}"));
+        let exe = std::env::current_exe()?;
+        // Test binaries are one level below the programs.
+        let bins = exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).context("no binary directory")?;
+        Ok(Self { bins: bins.to_owned(), ..tools.context("failed to parse NOVA_STAGE")? })
     }
 
     /// One of our binaries.

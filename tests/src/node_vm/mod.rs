@@ -65,7 +65,7 @@ pub fn names() -> Vec<String> {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
     if !command_line.split_whitespace().any(|word| word == PERMISSION) {
-        bail!("this runs only in the virtual machine that `cargo xtask test --tier 4` boots");
+        bail!("this runs only in the virtual machine that `cargo xtask test --all` boots");
     }
     let mut node = Node::start(&args.run)?;
     for (name, play) in checks::ALL {

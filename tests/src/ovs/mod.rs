@@ -35,14 +35,6 @@ const IN_VAIN: Duration = Duration::from_secs(3);
 /// The proxy of an app.
 const PROXY: &str = "tcp:127.0.0.1:3128";
 
-/// Arguments of `nova-lab ovs`.
-#[derive(clap::Args)]
-pub struct Args {
-    /// Where the binaries are, as `cargo xtask stage` prints it
-    #[arg(long)]
-    stage: Option<String>,
-}
-
 /// What a check found; printed as JSON, one object a line.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Checked {
@@ -83,15 +75,12 @@ pub fn names() -> Vec<String> {
 ///
 /// # Errors
 /// When the stage cannot be set.
-pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+pub fn run() -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
         Side::Outer(code) => return Ok(code),
         Side::Inner(run_dir) => run_dir,
     };
-    let stage = match &args.stage {
-        Some(text) => serde_json::from_str(text)?,
-        None => Stage::prepare(GuestKind::Process)?,
-    };
+    let stage = Stage::from_env()?;
     let mut stand = Stand::start(&stage, &run_dir)?;
     let mut all_well = true;
     for (name, check) in CHECKS {

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
 use self::calls::Calls;
@@ -21,9 +21,9 @@ use crate::programs::load::Outcome;
 /// Arguments of `nova-lab upgrade`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Where the binaries are, as `cargo xtask stage` prints it
+    /// The supervisor to start from [default: the current build]
     #[arg(long)]
-    stage: Option<String>,
+    from: Option<PathBuf>,
     /// The upgrade script
     #[arg(long)]
     script: PathBuf,
@@ -61,12 +61,9 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Side::Outer(code) => return Ok(code),
         Side::Inner(run_dir) => run_dir,
     };
-    let stage = match &args.stage {
-        Some(text) => serde_json::from_str(text)?,
-        None => Stage::prepare(GuestKind::Process)?,
-    };
-    let previous = stage.previous.as_deref().context("no previous build; run cargo xtask setup upgrade")?;
-    let previous = program(&run_dir, "previous", previous)?;
+    let stage = Stage::from_env()?;
+    let previous = args.from.clone().unwrap_or_else(|| stage.host("nova-supervisor"));
+    let previous = program(&run_dir, "previous", &previous)?;
     let current = program(&run_dir, "current", &stage.host("nova-supervisor"))?;
     let installed = manager::install(&run_dir, &previous)?;
     let setup = Setup { kind: GuestKind::Process, issuer: Issuer::Dev, programs: &installed, keeps_guests: false };

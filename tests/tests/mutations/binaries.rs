@@ -10,7 +10,7 @@ use super::LIST;
 use super::copy::{CHOSEN, Copy};
 
 /// Suites that are built beside the tests of the libraries themselves.
-const SUITES: [&str; 8] = ["bundle_vectors", "relay", "service", "shim", "push", "keep", "parts", "node"];
+const SUITES: [&str; 3] = ["integration", "parts", "node"];
 
 /// Seconds that a test may take, beside others and on a busy machine.
 const LONGEST: &str = "300";
@@ -40,7 +40,7 @@ impl Binaries {
         let mut cargo = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
         // With the whole workspace the crates of others have the features that they are compiled with already.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
-        cargo.args(SUITES.iter().flat_map(|suite| ["--test", suite]));
+        cargo.arg("--features=nova-supervisor/wasm").args(SUITES.iter().flat_map(|suite| ["--test", suite]));
         cargo.current_dir(&copy.root).env("CARGO_TARGET_DIR", &copy.target).env("CARGO_BUILD_BUILD_DIR", &copy.build);
         let output = cargo.stderr(Stdio::piped()).output().context("cargo")?;
         let (mut tests, mut errors) = (Vec::new(), String::new());
@@ -84,7 +84,11 @@ impl Test {
     /// Runs it, with the guard of a mutation switched off.
     pub(crate) fn run(&self, mutation: Option<&str>) -> anyhow::Result<Outcome> {
         let mut command = Command::new("timeout");
-        command.arg(LONGEST).arg(&self.binary).args(["--exact", &self.name]).current_dir(&self.package);
+        command
+            .arg(LONGEST)
+            .arg(&self.binary)
+            .args(["--include-ignored", "--exact", &self.name])
+            .current_dir(&self.package);
         command.env_remove(CHOSEN).envs(mutation.map(|name| (CHOSEN, name)));
         let output = command.output().context("timeout")?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -92,7 +96,8 @@ impl Test {
             Some(0) if said.contains("1 passed") => Ok(Outcome::Green),
             Some(0) => bail!("{} did not run:\n{said}", self.name),
             Some(124) => bail!("{} has no end after {LONGEST} s", self.name),
-            _ => Ok(Outcome::Red(said)),
+            _ if said.contains(" 1 failed") => Ok(Outcome::Red(said)),
+            _ => bail!("{} ended with {} and no result:\n{said}", self.name, output.status),
         }
     }
 }

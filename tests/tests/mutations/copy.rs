@@ -5,7 +5,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 
 use super::{LIST, Mutation};
 
@@ -25,8 +25,6 @@ pub(crate) struct Copy {
     pub(crate) target: PathBuf,
     /// What all builds of this workspace share: the compiled crates of others are in there.
     pub(crate) build: PathBuf,
-    /// Why a mutation has no switch, by its name.
-    faults: BTreeMap<String, String>,
 }
 
 /// A text of the sources that is replaced.
@@ -41,33 +39,40 @@ impl Copy {
     pub(crate) fn make(mutations: &[Mutation]) -> anyhow::Result<Self> {
         let build = std::env::current_exe()?.ancestors().nth(3).context("target/<profile>/deps")?.to_owned();
         let target = build.join("nova-mutations");
-        let sources = sources()?;
-        let (mut switches, mut faults) = (BTreeMap::<&Path, Vec<Switch>>::new(), BTreeMap::new());
-        for mutation in mutations {
-            match only_place(&sources, &mutation.guard) {
-                Ok((file, place)) => {
-                    let text = switch(mutation);
-                    switches.entry(file).or_default().push(Switch { place, text });
-                }
-                Err(fault) => drop(faults.insert(mutation.name.clone(), fault)),
-            }
-        }
-        let mut changed = BTreeMap::from([(PathBuf::from(MANIFEST), manifest_of_copy()?)]);
-        for (file, switches) in switches {
-            changed.insert(file.to_owned(), with_switches(&sources[file].text, switches)?);
-        }
-        let copy = Self { root: target.join("workspace"), target, build, faults };
-        follow(Path::new(""), &copy.root, &changed)?;
+        let copy = Self { root: target.join("workspace"), target, build };
+        follow(Path::new(""), &copy.root, &changed_files(mutations)?)?;
         Ok(copy)
     }
+}
 
-    /// Whether the guard of a mutation was found.
-    pub(crate) fn has_switch(&self, mutation: &Mutation) -> anyhow::Result<()> {
-        match self.faults.get(&mutation.name) {
-            Some(fault) => bail!("{fault}"),
-            None => Ok(()),
-        }
+/// Checks, without compiling, that each guard occurs once, overlaps no other guard and names exactly one test.
+pub(crate) fn check(mutations: &[Mutation]) -> anyhow::Result<()> {
+    changed_files(mutations)?;
+    let files = files("")?;
+    for Mutation { name, test, .. } in mutations {
+        let (module, function) = test.rsplit_once("::").unwrap_or(("", test));
+        let (module, signature) = (module.replace("::", "/"), format!("fn {function}("));
+        let candidates = files.iter().filter(|(path, _)| path.to_string_lossy().contains(&module));
+        let found = candidates.filter(|(_, text)| text.contains(&signature)).count();
+        ensure!(found == 1, "mutation {name:?}: {found} tests are named {test}; update {LIST}");
     }
+    Ok(())
+}
+
+/// Returns the files that differ in the copy.
+fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, String>> {
+    let sources = files("src")?.into_iter().map(|(path, text)| (path, Source::new(text))).collect();
+    let mut switches = BTreeMap::<&Path, Vec<Switch>>::new();
+    for mutation in mutations {
+        let (file, place) =
+            only_place(&sources, &mutation.guard).map_err(|error| anyhow!("mutation {:?}: {error}", mutation.name))?;
+        switches.entry(file).or_default().push(Switch { place, text: switch(mutation) });
+    }
+    let mut changed = BTreeMap::from([(PathBuf::from(MANIFEST), manifest_of_copy()?)]);
+    for (file, switches) in switches {
+        changed.insert(file.to_owned(), with_switches(&sources[file].text, switches)?);
+    }
+    Ok(changed)
 }
 
 /// A file of the workspace.
@@ -114,25 +119,28 @@ fn without_space(text: &str) -> String {
     text.chars().filter(|letter| !letter.is_whitespace()).collect()
 }
 
-/// All files in the `src` folders of the workspace's members, by their path in it.
-fn sources() -> anyhow::Result<BTreeMap<PathBuf, Source>> {
+/// Reads the Rust files in a subdirectory of each workspace member, by relative path.
+fn files(subdirectory: &str) -> anyhow::Result<BTreeMap<PathBuf, String>> {
     let manifest: toml::Table = read(MANIFEST)?.parse()?;
     let members = manifest["workspace"]["members"].as_array().context("members of the workspace")?;
     let mut sources = BTreeMap::new();
     for member in members.iter().filter_map(toml::Value::as_str) {
-        collect(&Path::new(member).join("src"), &mut sources)?;
+        let dir = Path::new(member).join(subdirectory);
+        if workspace().join(&dir).is_dir() {
+            collect(&dir, &mut sources)?;
+        }
     }
     Ok(sources)
 }
 
-fn collect(folder: &Path, sources: &mut BTreeMap<PathBuf, Source>) -> anyhow::Result<()> {
+fn collect(folder: &Path, sources: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<()> {
     for entry in fs::read_dir(workspace().join(folder)).with_context(|| folder.display().to_string())? {
         let entry = entry?;
         let path = folder.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             collect(&path, sources)?;
         } else if path.extension().is_some_and(|kind| kind == "rs") {
-            sources.insert(path, Source::new(fs::read_to_string(entry.path())?));
+            sources.insert(path, fs::read_to_string(entry.path())?);
         }
     }
     Ok(())
@@ -190,7 +198,7 @@ fn follow(folder: &Path, root: &Path, changed: &BTreeMap<PathBuf, String>) -> an
         let entry = entry?;
         let path = folder.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            if !NOT_COPIED.iter().any(|name| entry.file_name() == *name) {
+            if !NOT_COPIED.iter().any(|name| entry.file_name() == *name) && !root.starts_with(entry.path()) {
                 follow(&path, root, changed)?;
             }
             continue;

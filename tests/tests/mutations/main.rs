@@ -8,11 +8,10 @@ mod binaries;
 mod copy;
 
 use std::process::ExitCode;
-use std::slice;
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::LazyLock;
 
-use anyhow::{Context, bail};
-use nova_tests::suite::Suite;
+use anyhow::{anyhow, bail};
+use libtest_mimic::{Arguments, Failed, Trial};
 use serde::Deserialize;
 
 use self::binaries::{Binaries, Outcome};
@@ -41,44 +40,25 @@ struct Mutation {
     test: String,
 }
 
+static MUTATIONS: LazyLock<Vec<Mutation>> =
+    LazyLock::new(|| toml::from_str::<List>(&copy::read(LIST).expect(LIST)).expect(LIST).mutation);
+
+/// Built by the first mutation that runs.
+static BINARIES: LazyLock<anyhow::Result<Binaries>> = LazyLock::new(|| Binaries::build(&Copy::make(&MUTATIONS)?));
+
 fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    if let Err(error) = run(&mut suite) {
-        suite.result("a copy of the workspace with a switch for each guard", Err(error));
-    }
-    suite.finish()
+    let failed = |error| Failed::from(format!("{error:#}"));
+    let mut trials = vec![Trial::test("every_mutation_applies", move || copy::check(&MUTATIONS).map_err(failed))];
+    trials.extend(MUTATIONS.iter().map(|mutation| {
+        Trial::test(&mutation.name, move || turns_red(mutation).map_err(failed))
+            .with_kind("mutations: needs a second build")
+            .with_ignored_flag(true)
+    }));
+    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-fn run(suite: &mut Suite) -> anyhow::Result<()> {
-    let List { mutation: mut mutations } = toml::from_str(&copy::read(LIST)?).context(LIST)?;
-    mutations.retain(|mutation| suite.wants(0, slice::from_ref(&mutation.name)));
-    if mutations.is_empty() {
-        return Ok(());
-    }
-    let copy = Copy::make(&mutations)?;
-    let binaries = Binaries::build(&copy)?;
-    let todo = Mutex::new(mutations.iter());
-    let next = || todo.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let (done, results) = mpsc::channel();
-    std::thread::scope(|scope| {
-        // Most tests wait for something most of the time.
-        for _ in 0..2 * std::thread::available_parallelism().map_or(1, usize::from) {
-            let (done, next, copy, binaries) = (done.clone(), &next, &copy, &binaries);
-            scope.spawn(move || {
-                while let Some(mutation) = next() {
-                    // Nobody listens any more only when this thread's owner has panicked.
-                    let _ = done.send((mutation, turns_red(mutation, copy, binaries)));
-                }
-            });
-        }
-        drop(done);
-        results.iter().for_each(|(mutation, result)| suite.result(&mutation.name, result));
-    });
-    Ok(())
-}
-
-fn turns_red(mutation: &Mutation, copy: &Copy, binaries: &Binaries) -> anyhow::Result<()> {
-    copy.has_switch(mutation)?;
+fn turns_red(mutation: &Mutation) -> anyhow::Result<()> {
+    let binaries = BINARIES.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let test = binaries.find(&mutation.test)?;
     if let Outcome::Red(output) = test.run(None)? {
         bail!("{} fails with every guard in its place, so it says nothing:\n{output}", mutation.test);

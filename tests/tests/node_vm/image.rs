@@ -9,7 +9,7 @@ use nova_novalet::image::{add_modules, add_program};
 use nova_tests::lab::stage::Stage;
 use nova_tests::node_vm::{FILES, GUEST_PROGRAMS, PROGRAMS};
 
-use crate::files;
+use super::files;
 
 /// The first process: mounts, modules, and then the checks.
 const INIT: &str = include_str!("init.sh");

@@ -2,7 +2,7 @@
 
 pub(crate) mod files;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// One file.
@@ -133,6 +133,24 @@ pub(crate) fn manifest(folder: &str) -> Vec<String> {
     manifest["dependencies"].as_table().expect("a table").keys().cloned().collect()
 }
 
-fn root() -> &'static Path {
+/// Returns the text of every Rust file of the workspace members, including tests, by relative path.
+pub(crate) fn rust_files() -> BTreeMap<String, String> {
+    let manifest: toml::Table = document("Cargo.toml").parse().expect("TOML");
+    let members = manifest["workspace"]["members"].as_array().expect("members");
+    let mut pending: Vec<PathBuf> =
+        members.iter().map(|member| root().join(member.as_str().expect("a path"))).collect();
+    let mut files = BTreeMap::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(std::fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let relative = path.strip_prefix(root()).expect("inside the workspace").display().to_string();
+            files.insert(relative, std::fs::read_to_string(path).expect("a source file"));
+        }
+    }
+    files
+}
+
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
 }

@@ -14,7 +14,7 @@ use nova_tests::lab::wait_for;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{GROUP, app};
+use super::{GROUP, app};
 
 /// What this is called among the cases.
 pub(crate) const CASE: &str = "the webhook refuses on the real API server what no node would deliver";

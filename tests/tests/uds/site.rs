@@ -10,7 +10,7 @@ use nova_tests::kubernetes::{Draft, NAME, Node, PATIENCE};
 use nova_tests::lab::wait_for;
 use serde_json::{Value, json};
 
-use crate::supervisor::USER;
+use super::supervisor::USER;
 
 /// Where supervisors ask for sockets.
 pub(crate) const BROKER: &str = "/run/aether/uds/broker.sock";

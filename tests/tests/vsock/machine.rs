@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use nova_novalet::image::cpio::Archive;
 use nova_novalet::image::{ImageSpec, Machine, add_program};
+use nova_tests::lab::stage::Stage;
 use serde::Deserialize;
-
-use crate::parts::Parts;
 
 /// From the start of QEMU to its end; about 20 s beside a compiler.
 const DEADLINE: Duration = Duration::from_secs(300);
+const NO_TOOLS: &str = "no guest kernel; run `cargo xtask test --ci`";
 const POLL: Duration = Duration::from_millis(50);
 /// What the guest loads: no transport but the loopback, so no CID leads anywhere else.
 const MODULES: [&str; 3] = ["vsock", "vmw_vsock_virtio_transport_common", "vsock_loopback"];
@@ -26,36 +26,24 @@ pub(crate) struct Check {
     check: String,
     pub(crate) ok: bool,
     pub(crate) detail: String,
-    pub(crate) ms: u64,
 }
 
 /// What the machine said.
-#[derive(Default)]
 pub(crate) struct Found {
     /// By name.
     pub(crate) checks: BTreeMap<String, Check>,
-    serial: String,
-    ended: String,
-}
-
-impl Found {
-    /// How the run went; the whole console when something failed.
-    pub(crate) fn explain(&self, with_console: bool) {
-        println!("{}", self.ended);
-        if with_console {
-            println!("the machine's console:\n{}", self.serial);
-        }
-    }
+    pub(crate) serial: String,
+    pub(crate) ended: String,
 }
 
 /// Boots it and reads what it says.
-pub(crate) fn run(parts: &Parts) -> Found {
+pub(crate) fn run(stage: &Stage) -> Found {
     let folder = tempfile::tempdir().expect("a folder");
     let initrd = folder.path().join("initrd.cpio");
-    image(parts, &initrd);
+    image(stage, &initrd);
     let serial = folder.path().join("serial.log");
     let start = Instant::now();
-    let mut qemu = Qemu::start(&parts.kernel, &initrd, &serial);
+    let mut qemu = Qemu::start(stage.kernel.as_deref().expect(NO_TOOLS), &initrd, &serial);
     let ended = qemu.wait(start + DEADLINE);
     let ended = format!("the machine ran for {:.1} s and {ended}", start.elapsed().as_secs_f64());
     let text = fs::read(&serial).unwrap_or_default();
@@ -70,13 +58,13 @@ fn parse(line: &str) -> Option<Check> {
 }
 
 /// novalet's image for microVMs, and behind it what only this machine has.
-fn image(parts: &Parts, initrd: &Path) {
+fn image(stage: &Stage, initrd: &Path) {
     let base = ImageSpec {
-        bin_dir: parts.programs.clone(),
-        busybox: parts.busybox.clone(),
+        bin_dir: stage.bins.clone(),
+        busybox: "/bin/busybox".into(),
         curl: None,
         ping: None,
-        modules: parts.modules.clone(),
+        modules: stage.modules.clone().expect(NO_TOOLS),
         machine: Machine::Microvm,
         extra_modules: vec!["vsock_loopback".into()],
         extra_files: Vec::new(),
@@ -86,7 +74,7 @@ fn image(parts: &Parts, initrd: &Path) {
     let mut own = Archive::default();
     for (program, place) in [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
     {
-        add_program(&mut own, &parts.programs.join(program), place).expect("a program that was built");
+        add_program(&mut own, &stage.bins.join(program), place).expect("a program that was built");
     }
     let mut file = fs::OpenOptions::new().append(true).open(initrd).expect("the image");
     own.write(&mut file).expect("written");

@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request};
 
-use crate::node::{DRIVER, Node, connect};
+use super::fixture::{DRIVER, Node, connect};
 
 #[tokio::test]
 async fn a_kubelet_finds_the_driver_and_finds_it_again_when_it_restarts() {

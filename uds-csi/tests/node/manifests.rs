@@ -5,7 +5,7 @@ use std::path::Path;
 use nova_harness::rows;
 use serde_json::{Value, json};
 
-use crate::node::DRIVER;
+use super::fixture::DRIVER;
 
 fn manifest(name: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes").join(name);

@@ -18,7 +18,7 @@ use nova_uds_csi::wire::csi::NodeUnpublishVolumeRequest;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::node::{A, B, C, GROUP, Node, Row};
+use super::fixture::{A, B, C, GROUP, Node, Row};
 
 fn rows<'r>(mounted: &'r [Row], place: &Path) -> Vec<&'r Row> {
     mounted.iter().filter(|row| row.place == place).collect()
@@ -34,8 +34,9 @@ fn put(kind: &str, at: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_pod_has_a_small_file_system_of_its_own_in_which_no_link_is_followed() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let (folder, target) = (node.folder(A), node.target(A, "uds"));
     node.driver().await.node_publish_volume(node.volume(A, "uds", GROUP)).await.expect("published");
     let mounted = node.mounted();
@@ -68,8 +69,9 @@ async fn a_pod_has_a_small_file_system_of_its_own_in_which_no_link_is_followed()
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn no_device_program_or_foreign_file_works_there_and_all_is_the_groups() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     node.driver().await.node_publish_volume(node.volume(A, "uds", GROUP)).await.expect("published");
     let folder = node.folder(A);
     let of = |name: &str| fs::metadata(folder.join(name)).expect("it is there");
@@ -87,8 +89,9 @@ async fn no_device_program_or_foreign_file_works_there_and_all_is_the_groups() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_pod_that_fills_its_folder_keeps_its_socket_and_harms_nobody() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     for pod in [A, B] {
         driver.node_publish_volume(node.volume(pod, "uds", GROUP)).await.expect("published");
@@ -105,8 +108,9 @@ async fn a_pod_that_fills_its_folder_keeps_its_socket_and_harms_nobody() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_volume_is_made_once_and_goes_once_whoever_restarts() {
-    let Some(mut node) = Node::with_mounts() else { return };
+    let mut node = Node::with_mounts();
     let mut driver = node.driver().await;
     driver.node_publish_volume(node.volume(A, "uds", GROUP)).await.expect("published");
     let before = node.mounted();
@@ -134,8 +138,9 @@ async fn a_volume_is_made_once_and_goes_once_whoever_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_volume_goes_also_when_it_is_in_use_mounted_twice_or_lost() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     let (folder, target) = (node.folder(A), node.target(A, "uds"));
     driver.node_publish_volume(node.volume(A, "uds", GROUP)).await.expect("published");
@@ -161,8 +166,9 @@ async fn a_volume_goes_also_when_it_is_in_use_mounted_twice_or_lost() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn what_others_have_mounted_is_no_folder_for_a_pod() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     put("tmpfs", &node.folder(A));
     Carrier::verify(File::open(node.folder(A)).expect("opened").as_fd()).expect_err("links are followed there");
@@ -182,8 +188,9 @@ async fn what_others_have_mounted_is_no_folder_for_a_pod() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_second_volume_of_a_pod_is_refused_and_the_first_one_stays() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     driver.node_publish_volume(node.volume(A, "uds", GROUP)).await.expect("published");
     let before = node.mounted();
@@ -195,8 +202,9 @@ async fn a_second_volume_of_a_pod_is_refused_and_the_first_one_stays() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn many_calls_at_once_leave_nothing_behind() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     let pods: Vec<String> = (0..20).map(|pod| format!("{pod:08x}{}", &A[8..])).collect();
     let mut calls = JoinSet::new();
@@ -219,8 +227,9 @@ async fn many_calls_at_once_leave_nothing_behind() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn the_carrier_alone_makes_a_folder_once_and_removes_it() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let carrier = Carrier { root: node.path("pods"), size: 1 << 20, inodes: 16 };
     let pod = PodUid::new("pod-a").expect("a uid");
     let folder = carrier.make(&pod, 7).expect("made");

@@ -5,11 +5,12 @@ use std::process::Command;
 use nix::mount::{MsFlags, mount};
 use tonic::Code;
 
-use crate::node::{A, GROUP, Node};
+use super::fixture::{A, GROUP, Node};
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_refused_volume_says_what_to_write_and_mounts_nothing() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let mut driver = node.driver().await;
     let refused = driver.node_publish_volume(node.volume(A, "uds", "")).await.expect_err("no group");
     assert_eq!(refused.code(), Code::InvalidArgument);
@@ -25,8 +26,9 @@ async fn a_refused_volume_says_what_to_write_and_mounts_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "root: needs root"]
 async fn a_driver_whose_mounts_nobody_sees_says_so() {
-    let Some(mut node) = Node::with_mounts() else { return };
+    let mut node = Node::with_mounts();
     assert_eq!(node.said().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.said());
     node.terminate();
     node.ended().await;

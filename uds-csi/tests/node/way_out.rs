@@ -8,11 +8,12 @@ use nova_proto::uds::{CALL_SOCKET, SocketFile};
 use nova_uds_csi::broker::Broker;
 use nova_uds_csi::carrier::Carrier;
 
-use crate::node::Node;
+use super::fixture::Node;
 
 #[test]
+#[ignore = "root: needs root"]
 fn an_app_is_never_called_on_its_way_out_however_full_its_folder_and_whoever_made_it() {
-    let Some(node) = Node::with_mounts() else { return };
+    let node = Node::with_mounts();
     let carrier = Carrier { root: node.path("pods"), size: 1 << 20, inodes: 16 };
     let pod = PodUid::new("pod-a").expect("a uid");
     let folder = carrier.make(&pod, 7).expect("made");

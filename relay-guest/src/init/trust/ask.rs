@@ -119,6 +119,7 @@ mod tests {
 
     use super::*;
     use crate::config::Link;
+    use crate::init::trust::Keeper;
 
     #[tokio::test(start_paused = true)]
     async fn an_instance_that_was_away_for_long_is_asked_as_soon_as_it_is_back() {
@@ -131,5 +132,15 @@ mod tests {
         let back = Instant::now();
         instance.accept().await.expect("asked");
         assert!(back.elapsed() < Duration::from_secs(1), "{:?}", back.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn absent_instance_delays_start_only_briefly() {
+        let (tell, said) = mpsc::channel(1);
+        tell.send(Said { port: 15002, pem: String::new(), answer: oneshot::channel().0 }).await.expect("sent");
+        let mut keeper = Keeper { asking: Asking { said, tasks: JoinSet::new() }, latest: [].into(), place: None };
+        let start = Instant::now();
+        assert_eq!(keeper.first_answers(2).await.len(), 1);
+        assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     }
 }

@@ -103,13 +103,18 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "userns: needs user namespaces"]
     fn in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again() {
         const INSIDE: &str = "INSIDE_A_MOUNT_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
             let test =
                 "init::trust::place::tests::in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again";
             let mut again = std::process::Command::new("unshare");
-            again.arg("-Urm").arg(std::env::current_exe().expect("a program")).args(["--exact", test]).env(INSIDE, "1");
+            again
+                .arg("-Urm")
+                .arg(std::env::current_exe().expect("a program"))
+                .args(["--exact", test, "--include-ignored"])
+                .env(INSIDE, "1");
             let output = again.output().expect("unshare starts");
             assert!(
                 output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),

@@ -19,6 +19,7 @@ fn served() -> Answer {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_thousand_new_tls_connections_of_one_caller_are_all_served() {
     let stage = Stage::start();
     let (from, config) = (stage.node.ip(99), config(Some(&stage.node.svid("x"))));
@@ -38,6 +39,7 @@ fn a_thousand_new_tls_connections_of_one_caller_are_all_served() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_load_balancer_with_one_address_has_a_thousand_calls_served_at_once_on_each_kind_of_port() {
     let stage = Stage::start();
     let (from, config) = (stage.node.ip(99), config(None));
@@ -60,6 +62,7 @@ fn a_load_balancer_with_one_address_has_a_thousand_calls_served_at_once_on_each_
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_thousand_calls_of_http_2_at_once_are_served_on_one_connection_each_and_on_few() {
     let stage = Stage::start();
     let from = stage.node.ip(99);

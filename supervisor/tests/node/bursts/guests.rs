@@ -18,6 +18,7 @@ fn served() -> Answer {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_thousand_calls_of_one_guest_to_another_workload_are_all_served() {
     let stage = Stage::start();
     let proxy = stage.proxy();
@@ -65,6 +66,7 @@ async fn socks(proxy: SocketAddr) -> io::Result<TcpStream> {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_thousand_calls_of_one_guest_to_the_outside_are_all_served_in_every_way() {
     let stage = Stage::start();
     outside(&stage);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use nova_harness::programs::{Ended, GrpcApp, go_clients, grpcurl, run};
+use nova_harness::programs::{Ended, GrpcApp, go_clients, installed, run};
 use nova_harness::{Node, is};
 use serde_json::{Value, json};
 
@@ -63,8 +63,9 @@ fn paths(lines: &[Value], field: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn grpc_go_passes_the_interoperability_cases_and_reads_denials_as_status_7() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let (node, app) = start(&program);
     let way = Way { node: &node, port: MTLS, protocol: "h2" };
     let said = run(node.dir.path(), Command::new(&program).arg("grpc").args(way.arguments())).lines();
@@ -117,9 +118,10 @@ fn curl_grpc(program: &Path, way: Way<'_>, what: &[&str]) -> Ended {
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients and grpcurl"]
 fn grpcurl_lists_services_calls_what_is_allowed_and_is_denied_the_rest() {
-    let Some(server) = go_clients() else { return };
-    let Some(program) = grpcurl() else { return };
+    let server = go_clients();
+    let program = installed("grpcurl");
     let (node, app) = start(&server);
     for port in [EDGE, MTLS] {
         let way = Way { node: &node, port, protocol: "h2" };

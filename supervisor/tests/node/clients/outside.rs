@@ -38,8 +38,9 @@ fn get(link: &mut Link, target: &str) -> Value {
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn a_server_of_go_is_spoken_to_in_the_version_that_it_picks() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     for (http2, protocol, most) in [(true, "HTTP/2.0", 2), (false, "HTTP/1.1", 16)] {
         let node = Node::start();
         let _server = start(&node, &program, http2);

@@ -33,8 +33,9 @@ fn is_new(ended: &Ended) {
 }
 
 #[test]
+#[ignore = "interop: needs openssl"]
 fn openssl_cannot_take_up_a_session_that_it_saved() {
-    let Some(openssl) = installed("openssl") else { return };
+    let openssl = installed("openssl");
     let (node, _app) = stage::http();
     for (way, version) in ways(&node) {
         let file = way.file(&format!("session{version}-{}", way.port));
@@ -49,8 +50,9 @@ fn openssl_cannot_take_up_a_session_that_it_saved() {
 }
 
 #[test]
+#[ignore = "interop: needs openssl"]
 fn openssl_cannot_negotiate_a_connection_of_tls_1_2_again() {
-    let Some(openssl) = installed("openssl") else { return };
+    let openssl = installed("openssl");
     let (node, _app) = stage::http();
     let way = Way { node: &node, port: EDGE, protocol: "h1" };
     let input = way.file("renegotiate");
@@ -62,8 +64,9 @@ fn openssl_cannot_negotiate_a_connection_of_tls_1_2_again() {
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_comes_back_without_a_session_id() {
-    let Some(curl) = installed("curl") else { return };
+    let curl = installed("curl");
     let (node, app) = stage::http();
     for (port, version) in [(EDGE, "1.2"), (EDGE, "1.3"), (MTLS, "1.3")] {
         let way = Way { node: &node, port, protocol: "h1" };

@@ -122,7 +122,7 @@ fn slashes(target: Target) -> Vec<Case<'static>> {
     ]
 }
 
-/// D13: other methods than the one that is decided.
+/// Other methods than the one that is decided.
 fn overrides() -> Vec<Case<'static>> {
     let fields =
         ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override", "X_HTTP_Method_Override", "x.method.override"];
@@ -141,7 +141,7 @@ fn overrides() -> Vec<Case<'static>> {
     fields.into_iter().map(by_field).chain(queries.into_iter().map(by_query)).collect()
 }
 
-/// D13: what is removed. Each value says `evil`, which no target may see.
+/// Headers that are removed. Each value says `evil`, which no target may see.
 fn fields(way: Way) -> Vec<Case<'static>> {
     let removed = [
         "X-Original-URL",

@@ -27,28 +27,32 @@ fn client(mut command: Command, agent: &str) {
 }
 
 #[test]
+#[ignore = "interop: needs Python"]
 fn pythons_urllib_calls_through_the_proxy() {
-    let Some(python) = installed("python3") else { return };
+    let python = installed("python3");
     client(script(&python, "python/proxy.py"), "Python-urllib/");
 }
 
 #[test]
+#[ignore = "interop: needs Node.js"]
 fn nodes_http_calls_through_the_proxy() {
-    let Some(node) = installed("node") else { return };
+    let node = installed("node");
     client(script(&node, "node/proxy.mjs"), "node-test");
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn gos_net_http_calls_through_the_proxy() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let mut command = Command::new(program);
     command.arg("proxy");
     client(command, "Go-http-client/");
 }
 
 #[test]
+#[ignore = "interop: needs the Go clients"]
 fn grpc_go_passes_the_interoperability_cases_through_the_proxy_and_reads_denials_as_status_7() {
-    let Some(program) = go_clients() else { return };
+    let program = go_clients();
     let stage = Stage::start(Vec::new());
     let app = GrpcApp::start(&program, &format!("{}:50051", stage.node.ip(80)));
     let mut command = Command::new(&program);
@@ -65,7 +69,8 @@ fn grpc_go_passes_the_interoperability_cases_through_the_proxy_and_reads_denials
 }
 
 #[test]
+#[ignore = "interop: needs Java"]
 fn javas_http_client_calls_through_the_proxy_offering_h2c_each_time() {
-    let Some(java) = installed("java") else { return };
+    let java = installed("java");
     client(java_program(&java, &[], "java/Proxy.java"), "Java-http-client/");
 }

@@ -29,8 +29,8 @@ fn through(proxy: String, url: &str, wanted: Result<u16, &'static str>) -> Call 
 }
 
 /// What every library does; then `more`.
-fn judge(library: &str, agent: &str, more: impl Fn(&Stage) -> Vec<Call>) -> Option<Stage> {
-    let python = python_with(library)?;
+fn judge(library: &str, agent: &str, more: impl Fn(&Stage) -> Vec<Call>) -> Stage {
+    let python = python_with(library);
     let stage = Stage::start(vec![(AWAY, Vec::new())]);
     let own = Upstream::http("127.0.0.1:0");
     let (plain, secure) = (format!("{PLAIN}/files/hello"), format!("{SECURE}/files/hello"));
@@ -69,10 +69,11 @@ fn judge(library: &str, agent: &str, more: impl Fn(&Stage) -> Vec<Call>) -> Opti
     assert_eq!(own.seen().len(), 1);
     let log = format!("{:?}", stage.node.audit());
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
-    Some(stage)
+    stage
 }
 
 #[test]
+#[ignore = "interop: needs Python with requests"]
 fn requests_calls_as_the_environment_says_and_over_socks() {
     let socks = |stage: &Stage| {
         let (by_name, by_address) = (format!("socks5h://{}", stage.proxy), format!("socks5://{}", stage.proxy));
@@ -84,20 +85,22 @@ fn requests_calls_as_the_environment_says_and_over_socks() {
             through(by_address, &address, Err("0x02: Connection not allowed by ruleset")),
         ]
     };
-    let Some(stage) = judge("requests", "python-requests/", socks) else { return };
+    let stage = judge("requests", "python-requests/", socks);
     let line = stage.node.audited_once(|line| line["detail"] == "ip_target_no_cidr_rule" && line["method"] == "SOCKS5");
     assert!(is(&line, &[("verdict", "deny"), ("reason", "no_grant")]), "{line}");
 }
 
 #[test]
+#[ignore = "interop: needs Python with httpx"]
 fn httpx_calls_as_the_environment_says() {
     judge("httpx", "python-httpx/", |_| Vec::new());
 }
 
 #[test]
+#[ignore = "interop: needs Python with aiohttp"]
 fn aiohttp_calls_as_the_environment_says_and_opens_sockets() {
     let chat = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').expect("a scheme").1);
-    let Some(stage) = judge("aiohttp", "Python/", |_| {
+    let stage = judge("aiohttp", "Python/", |_| {
         vec![
             // It looks for the host by itself, where nobody is.
             does("untold", &format!("{PLAIN}/files/hello"), Err("Cannot connect to host plain.test:8080")),
@@ -105,9 +108,7 @@ fn aiohttp_calls_as_the_environment_says_and_opens_sockets() {
             does("socket", &format!("{}/chat", chat("ws:", PLAIN)), Ok(json!(["welcome", "to you"]))),
             does("socket", &format!("{}/chat", chat("wss:", SECURE)), Ok(json!(["welcome", "to you"]))),
         ]
-    }) else {
-        return;
-    };
+    });
     let line = stage.node.audited_once(|line| is(line, &[("kind", "close"), ("rule", "chat")]));
     assert_eq!(line["close"], "done", "{line}");
 }

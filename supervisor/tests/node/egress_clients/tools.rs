@@ -17,8 +17,9 @@ fn fetched(stage: &Stage, command: &mut Command, path: &str, agent: &str) -> End
 }
 
 #[test]
+#[ignore = "interop: needs curl"]
 fn curl_works_in_each_of_its_ways() {
-    let Some(curl) = installed("curl") else { return };
+    let curl = installed("curl");
     let stage = Stage::start(Vec::new());
     let (http, socks) = (format!("http://{}", stage.proxy), format!("socks5h://{}", stage.proxy));
     let ca = stage.file("web.pem");
@@ -60,8 +61,9 @@ fn curl_works_in_each_of_its_ways() {
 }
 
 #[test]
+#[ignore = "interop: needs Python"]
 fn pip_downloads_a_wheel() {
-    let Some(python) = installed("python3") else { return };
+    let python = installed("python3");
     let dir = tempfile::tempdir().expect("a temporary folder");
     let wheel = dir.path().join("nova_thing-1.0-py3-none-any.whl");
     let make = "import sys, zipfile\nwith zipfile.ZipFile(sys.argv[1], 'w') as wheel:\n    \
@@ -84,8 +86,9 @@ fn pip_downloads_a_wheel() {
 }
 
 #[test]
+#[ignore = "interop: needs npm"]
 fn npm_reads_a_package() {
-    let Some(npm) = installed("npm") else { return };
+    let npm = installed("npm");
     let package = format!(
         r#"{{"name":"nova-thing","dist-tags":{{"latest":"1.0.0"}},"versions":{{"1.0.0":{{"name":"nova-thing","version":"1.0.0","dist":{{"tarball":"{PLAIN}/files/x.tgz"}}}}}}}}"#
     );
@@ -99,8 +102,9 @@ fn npm_reads_a_package() {
 }
 
 #[test]
+#[ignore = "interop: needs npm"]
 fn npm_installs_a_package_with_a_scope_where_a_rule_accepts_the_slash_in_its_name() {
-    let Some(program) = installed("npm") else { return };
+    let program = installed("npm");
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (package, app) = (dir.path().join("package"), dir.path().join("app"));
     for folder in [&package, &app] {
@@ -144,8 +148,9 @@ fn npm_installs_a_package_with_a_scope_where_a_rule_accepts_the_slash_in_its_nam
 }
 
 #[test]
+#[ignore = "interop: needs git"]
 fn git_lists_the_branches_of_a_repository() {
-    let Some(git) = installed("git") else { return };
+    let git = installed("git");
     let commit = "0123456789abcdef0123456789abcdef01234567";
     let refs = format!("{commit}\trefs/heads/main\n").into_bytes();
     let head = b"ref: refs/heads/main\n".to_vec();
@@ -167,8 +172,9 @@ fn git_lists_the_branches_of_a_repository() {
 }
 
 #[test]
+#[ignore = "interop: needs cargo"]
 fn cargo_reads_an_index() {
-    let cargo = std::env::var_os("CARGO").expect("cargo runs this test");
+    let cargo = std::env::var_os("CARGO").map_or_else(|| installed("cargo"), PathBuf::from);
     let line = r#"{"name":"nova-thing","vers":"1.0.0","deps":[],"cksum":"0000000000000000000000000000000000000000000000000000000000000000","features":{},"yanked":false}"#;
     let stage = Stage::start(vec![
         ("/files/index/config.json", format!(r#"{{"dl":"{PLAIN}/files/crates"}}"#).into_bytes()),
@@ -188,8 +194,9 @@ fn cargo_reads_an_index() {
 }
 
 #[test]
+#[ignore = "interop: needs apt"]
 fn apt_updates_its_lists() {
-    let Some(apt) = installed("apt-get") else { return };
+    let apt = installed("apt-get");
     let packages = b"Package: nova-thing\nVersion: 1.0\nArchitecture: all\nMaintainer: n\nFilename: ./x.deb\nSize: 1\nSHA256: 0000000000000000000000000000000000000000000000000000000000000000\nDescription: d\n\n".to_vec();
     let stage =
         Stage::start(vec![("/files/debian/./Packages", packages.clone()), ("/files/debian/Packages", packages)]);

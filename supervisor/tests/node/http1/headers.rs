@@ -1,4 +1,4 @@
-//! Identity headers at the app: ours and no other (C7).
+//! Identity headers at the app: ours and no other.
 
 use std::io::Write;
 

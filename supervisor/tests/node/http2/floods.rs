@@ -67,6 +67,7 @@ fn ended_calmly(node: &Node, mut h2: H2<TcpStream>, details: &[&str]) {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn floods_of_frames_that_carry_nothing_are_ended() {
     let floods = [
         (frame(SETTINGS, 0, 0, &[]), "settings_flood"),
@@ -87,6 +88,7 @@ fn floods_of_frames_that_carry_nothing_are_ended() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_body_of_empty_pieces_is_ended() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
@@ -99,6 +101,7 @@ fn a_body_of_empty_pieces_is_ended() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn streams_that_are_opened_and_reset_at_once_are_ended() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
@@ -126,6 +129,7 @@ fn streams_that_are_opened_and_reset_at_once_are_ended() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn resets_of_a_stream_that_is_reset_already_are_ended_too() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
@@ -137,6 +141,7 @@ fn resets_of_a_stream_that_is_reset_already_are_ended_too() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
     const MOST: u32 = 20_000;
     let node = Node::with(plan());
@@ -178,6 +183,7 @@ fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_head_without_end_is_ended_and_takes_no_memory() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
@@ -196,6 +202,7 @@ fn a_head_without_end_is_ended_and_takes_no_memory() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn fields_that_grow_when_they_are_read_are_refused() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
@@ -216,6 +223,7 @@ fn fields_that_grow_when_they_are_read_are_refused() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn heads_have_a_size_and_a_number_of_fields() {
     let node = Node::with(plan());
     let send = |h2: &mut H2<TcpStream>, stream: u32, more: &[(&str, &str)]| {
@@ -245,6 +253,7 @@ fn heads_have_a_size_and_a_number_of_fields() {
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_alone() {
     const MOST: u32 = 250;
     let node = Node::with(plan());
@@ -282,6 +291,7 @@ fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_a
 }
 
 #[test]
+#[ignore = "stress: needs a free CPU core"]
 fn a_caller_that_never_ends_its_preface_is_closed() {
     let node = Node::with(plan());
     let mut tcp = plain(&node);

@@ -27,6 +27,7 @@ fn until_all_get(node: &Node, wanted: u16) {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does() {
     if !inside_with_loopback(&who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does) {
         return;
@@ -77,6 +78,7 @@ fn refuses_guest(node: &Node, port: u32) -> bool {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance() {
     if !inside_with_loopback(&who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance) {
         return;
@@ -141,8 +143,9 @@ fn a_guest_is_left_to_the_other_instance_when_its_svid_has_ended_at_one() {
 }
 
 #[test]
+#[ignore = "interop: needs Vault"]
 fn who_starts_while_the_store_is_away_leaves_the_guest_to_the_instance_that_has_its_credentials() {
-    let Some(mut vault) = Vault::start() else { return };
+    let mut vault = Vault::start();
     vault.put("t/x/bearer", json!({"value": "store-value-of-x"}));
     let plan = Plan { sections: vault.section(""), ..Plan::default() };
     let node = Node::with(plan.edit_endpoint("x", json!({"credentials": ["bearer"]})));

@@ -3,13 +3,12 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_harness::programs::installed;
-use nova_harness::{Node, Plan, Upstream, X, issue, token, until};
+use nova_harness::{Node, Plan, Upstream, X, issue, token, until, workspace_binary};
 
 use super::{RULES, URL};
 
@@ -54,6 +53,9 @@ pub(crate) struct Guest {
 impl Guest {
     /// `sections` are further ones of the supervisor's configuration.
     pub(crate) fn start(sections: &str) -> Self {
+        // Fail here rather than inside the guest's shell.
+        installed("curl");
+        installed("openssl");
         let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
         let plan = Plan {
             rules: RULES.to_owned(),
@@ -74,7 +76,7 @@ impl Guest {
         let config = serde_json::json!({
             "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(token(X)),
             "link": {"unix": {"dir": link}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
-            "proxy_port": 3128, "trust_dir": dir.join("trust"), "relay": programs().join("nova-relay"),
+            "proxy_port": 3128, "trust_dir": dir.join("trust"), "relay": workspace_binary("nova-relay"),
             "command": ["/bin/sh", "-c", APP], "env": {"DIR": dir},
         });
         let file = dir.join("guest.json");
@@ -82,7 +84,7 @@ impl Guest {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("allowed");
         let init = Command::new("unshare")
             .arg("-Urn")
-            .arg(programs().join("nova-init"))
+            .arg(workspace_binary("nova-init"))
             .arg("--config")
             .arg(file)
             .stdin(Stdio::null())
@@ -110,7 +112,7 @@ impl Guest {
 
     /// Starts the program that reads its store once.
     pub(crate) fn start_reader(&self) {
-        let python = installed("python3").expect("it was looked for");
+        let python = installed("python3");
         self.run(&format!("{} \"$DIR/once.py\" '{URL}' > /dev/null 2>&1 &", python.display()));
     }
 
@@ -139,21 +141,4 @@ impl Drop for Guest {
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::SIGTERM);
         let _ = self.init.wait();
     }
-}
-
-/// The folder with nova-init and nova-relay: that of the supervisor's own program.
-fn programs() -> &'static Path {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
-        let folder = nova_harness::supervisor();
-        let folder = folder.parent().expect("a folder");
-        let mut build = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
-        build.args(["build", "--quiet", "--package", "nova-relay", "--bins"]);
-        if folder.ends_with("release") {
-            build.arg("--release");
-        }
-        let built = build.output().expect("cargo starts");
-        assert!(built.status.success(), "nova-relay: {}", String::from_utf8_lossy(&built.stderr));
-        folder.to_owned()
-    })
 }

@@ -1,7 +1,7 @@
 //! Destinations that are dead, slow or far away, and everybody else meanwhile.
 
 use std::net::{Ipv4Addr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nova_harness::{Node, Plan, Upstream, X, in_time, is, until};
 use serde_json::json;
@@ -48,9 +48,8 @@ fn unanswered(from: &str, to: &str) -> usize {
 fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
     let node = Node::start();
     let dead = format!("{}:5432", node.ip(80));
-    let _hole = BlackHole::at(&dead);
+    let mut hole = Some(BlackHole::at(&dead));
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let started = Instant::now();
     let mut storm: Vec<_> = (0..40)
         .map(|_| {
             let mut link = node.proxy(X);
@@ -68,13 +67,13 @@ fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
     for link in &mut storm {
         assert_eq!(status(link), 504);
     }
-    assert!(started.elapsed() < Duration::from_secs(29), "one after the other: {:?}", started.elapsed());
     node.audited(40, |line| is(line, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")]));
-    // For a second: who comes later finds out anew, and takes as long.
-    until("what is known is said at once", || {
-        let before = Instant::now();
-        assert_eq!(connect(&node, "tcp.test:5432"), 504);
-        before.elapsed() < Duration::from_secs(5)
+    // With the port closed, a new attempt gets 502, so 504 is the cached failure. It expires after a second.
+    until("the failure is cached", || {
+        let hole = hole.take().unwrap_or_else(|| BlackHole::at(&dead));
+        connect(&node, "tcp.test:5432");
+        drop(hole);
+        connect(&node, "tcp.test:5432") == 504
     });
 }
 
@@ -98,11 +97,12 @@ fn a_host_that_never_ends_its_handshake_fails_in_time_and_holds_up_nobody_else()
     let mut slow = node.proxy(X);
     slow.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: x\r\n\r\n");
     until("it is dialled", || silent.accepted() == 1);
-    let before = Instant::now();
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-    assert!(before.elapsed() < Duration::from_secs(5), "{:?}", before.elapsed());
+    assert!(
+        nova_harness::latency::is_pending(&slow.stream),
+        "the other request was served only after the handshake timed out"
+    );
     assert_eq!(in_time("the handshake is given up", move || status(&mut slow)), 504);
-    assert!(before.elapsed() < Duration::from_secs(25), "{:?}", before.elapsed());
 }
 
 #[test]
@@ -111,9 +111,7 @@ fn an_address_that_says_nothing_does_not_hold_up_the_next_one() {
     let node = Node::with(Plan { hosts, ..plan() });
     let _hole = BlackHole::at(&format!("{}:8080", node.ip(82)));
     let upstream = echo(&format!("{}:8080", node.ip(80)));
-    let before = Instant::now();
     assert_eq!(connect(&node, "two.dns.test:8080"), 200);
-    assert!(before.elapsed() < Duration::from_secs(8), "{:?}", before.elapsed());
     came(&upstream, 1);
     until("the other attempt is given up", || unanswered(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0);
 }

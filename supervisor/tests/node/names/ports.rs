@@ -21,6 +21,7 @@ const DESTINATIONS: usize = 10;
 const FILES: usize = 5_000;
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn when_the_ports_to_a_destination_are_used_up_that_is_the_reason_and_others_go_on() {
     if !inside_with_loopback(&when_the_ports_to_a_destination_are_used_up_that_is_the_reason_and_others_go_on) {
         return;
@@ -63,6 +64,7 @@ fn ports_in_use(from: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn more_connections_than_ports_of_one_address_to_ten_destinations_all_connect() {
     if !inside_with(
         &more_connections_than_ports_of_one_address_to_ten_destinations_all_connect,

@@ -35,6 +35,7 @@ fn socks_six(node: &Node, address: &str) -> Option<u8> {
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_out_or_resolved() {
     if !inside_with_loopback(
         &an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_out_or_resolved,
@@ -63,6 +64,7 @@ fn an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_ou
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling() {
     if !inside_with_loopback(&a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling) {
         return;
@@ -106,6 +108,7 @@ fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_ever
 }
 
 #[test]
+#[ignore = "userns: needs user namespaces"]
 fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other() {
     if !inside_with_loopback(&a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other) {
         return;

@@ -7,8 +7,9 @@ use serde_json::json;
 use super::support::{DOMAIN, LONG, ask, call, call_from, connect, plan, stand, wait_cut};
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn a_deleted_entry_ends_one_workload_and_no_other() {
-    let Some((spire, node)) = stand(LONG) else { return };
+    let (spire, node) = stand(LONG);
     let x = spire.caller("/t/t/w/x");
     let mut neighbour = connect(&node, &x, 31).expect("connected");
     let mut open = connect(&node, &x, 21).expect("connected");
@@ -31,9 +32,10 @@ fn a_deleted_entry_ends_one_workload_and_no_other() {
 }
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn a_federated_domain_comes_and_goes() {
-    let Some(partner) = Spire::server("partner.test") else { return };
-    let Some(spire) = Spire::start(DOMAIN) else { return };
+    let partner = Spire::server("partner.test");
+    let spire = Spire::start(DOMAIN);
     for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_harness::B)] {
         spire.workload(workload, pod, LONG);
     }
@@ -62,8 +64,9 @@ fn a_federated_domain_comes_and_goes() {
 }
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn a_caller_with_a_jwt_svid_is_known_by_the_keys_that_the_agent_sends() {
-    let Some(spire) = Spire::start(DOMAIN) else { return };
+    let spire = Spire::start(DOMAIN);
     for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_harness::B)] {
         spire.workload(workload, pod, LONG);
     }

@@ -11,8 +11,9 @@ use super::support::{LONG, SHORT, ask, call, connect, stand};
 const AGAIN: Duration = Duration::from_secs(90);
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn an_agent_that_restarts_drops_no_connection() {
-    let Some((mut spire, node)) = stand(LONG) else { return };
+    let (mut spire, node) = stand(LONG);
     let x = spire.caller("/t/t/w/x");
     let mut open = connect(&node, &x, 21).expect("connected");
     let before = open.server_certificate();
@@ -30,8 +31,9 @@ fn an_agent_that_restarts_drops_no_connection() {
 }
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn a_server_that_is_away_longer_than_a_rotation() {
-    let Some((mut spire, node)) = stand(SHORT) else { return };
+    let (mut spire, node) = stand(SHORT);
     let x = spire.caller("/t/t/w/x");
     spire.stop_server();
     // What was on its way when the server ended may still come, so the end is looked at each time.

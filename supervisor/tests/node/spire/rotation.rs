@@ -35,8 +35,9 @@ struct Load<'a> {
 }
 
 #[test]
+#[ignore = "interop: needs SPIRE"]
 fn rotation_under_load_loses_nothing() {
-    let Some((spire, node)) = stand(SHORT) else { return };
+    let (spire, node) = stand(SHORT);
     let load = Load {
         node: &node,
         who: spire.caller("/t/t/w/x"),

@@ -19,13 +19,13 @@ const CALLS_TO_B: &str = "
 ";
 
 /// SPIRE with entries of `ttl` seconds, and a node that serves with them.
-pub(super) fn stand(ttl: u32) -> Option<(Spire, Node)> {
-    let spire = Spire::start(DOMAIN)?;
+pub(super) fn stand(ttl: u32) -> (Spire, Node) {
+    let spire = Spire::start(DOMAIN);
     for (workload, pod) in [("x", X), ("service-a", A), ("b", B)] {
         spire.workload(workload, pod, ttl);
     }
     let node = Node::with(plan(&spire));
-    Some((spire, node))
+    (spire, node)
 }
 
 pub(super) fn plan(spire: &Spire) -> Plan {

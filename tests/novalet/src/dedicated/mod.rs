@@ -63,7 +63,12 @@ pub async fn serve(listener: UnixListener, instance: Instance, sources: Sources,
 async fn connection(stream: UnixStream, desk: Desk) {
     let service = service_fn(move |request| desk.clone().answer(request));
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http2().timer(TokioTimer::new()).keep_alive_interval(Some(KEEP_ALIVE));
+    server
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(Some(KEEP_ALIVE))
+        .initial_stream_window_size(nova_proto::control::STREAM_WINDOW)
+        .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "the connection of a dedicated supervisor ended");
     }

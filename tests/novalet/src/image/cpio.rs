@@ -134,6 +134,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "interop: needs busybox"]
     fn busybox_lists_what_was_written_with_the_folders_above_it() {
         let mut child = Command::new("busybox")
             .args(["cpio", "-tv"])

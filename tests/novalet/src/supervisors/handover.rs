@@ -72,10 +72,9 @@ mod tests {
     const USERS: [u32; 2] = [64_301, 64_302];
 
     #[test]
+    #[ignore = "root: needs root"]
     fn what_a_user_had_is_closed_to_whoever_gets_it_next_and_handed_to_the_workloads_next_supervisor() {
-        if ours() != 0 {
-            return println!("SKIPPED: only root can give folders to somebody else");
-        }
+        assert_eq!(ours(), 0, "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let [own, others] = ["a/own", "others"].map(|name| dir.path().join(name));
         hand_over(&own, USERS[0], USERS[0]).expect("it is new");

@@ -1,13 +1,11 @@
 //! A node whose supervisors the agent runs itself, with real guests behind them, on loopback addresses of its own.
 #![allow(unreachable_pub, reason = "a module of several test programs")]
-#![allow(dead_code, reason = "each test program uses a part of it")]
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_novalet::operator::{Request, Status};
@@ -35,8 +33,6 @@ const APART: [&str; 9] = [
 ];
 /// What the apps say first.
 const GREETING: &str = "the server speaks first\n";
-/// Nodes of this process so far.
-static NODES: AtomicU32 = AtomicU32::new(0);
 
 /// The node.
 pub struct Stand {
@@ -49,10 +45,7 @@ impl Stand {
     /// Starts a node with `pods`, each a name, the last number of its address, and more lines of its placement. `more` are options of
     /// the agent; `DIR` is the node's folder.
     pub fn start(pods: &[(&str, u8, &str)], more: &[&str]) -> Self {
-        let (pid, number) = (std::process::id(), NODES.fetch_add(1, Ordering::Relaxed));
-        // The nodes of other test programs are below.
-        let net = format!("127.{}.{}", 220 + pid % 30, 1 + (pid / 30 + number) % 250);
-        Self::start_in(wrapper(), net, "none", pods, more)
+        Self::start_in(wrapper(), nova_harness::free_net(), "none", pods, more)
     }
 
     /// As [`Self::start`], in a network of its own, where an address is local once the agent has added its route. Nobody can call from here.

@@ -10,16 +10,14 @@ mod supervisor;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, bail, ensure};
 use nova_proto::uds::{DRIVER, ROOT};
 use nova_tests::kubernetes::{IMAGE, Node, PATIENCE};
 use nova_tests::lab::spawn::run;
-use nova_tests::lab::stage::{GuestKind, Stage};
+use nova_tests::lab::stage::Stage;
 use nova_tests::lab::wait_for;
-use nova_tests::suite::Suite;
 use serde_json::{Value, json};
 
 use self::supervisor::{SOCKET, Supervisor};
@@ -50,36 +48,22 @@ const CASES: [(&str, Case); 10] = [
     ("of a deleted pod nothing is left, also when the driver was away", leaves_nothing),
 ];
 
-fn main() -> ExitCode {
-    let mut suite = Suite::from_env();
-    let names: Vec<String> = CASES.iter().map(|(name, _)| *name).chain([admission::CASE]).map(str::to_owned).collect();
-    if suite.wants_with(&["kubernetes"], 2, &names) {
-        match start() {
-            Err(error) => suite.result("a Kubernetes node starts", Err(error)),
-            Ok((stage, mut lab)) => {
-                let mut failed = None;
-                for (name, case) in CASES {
-                    // Each needs what those before it have made, and would wait for it for minutes.
-                    let result = match failed {
-                        None => case(&mut lab),
-                        Some(before) => Err(anyhow::anyhow!("not tried: {before:?} failed")),
-                    };
-                    failed = failed.or(result.is_err().then_some(name));
-                    suite.result(name, result);
-                }
-                suite.result(admission::CASE, admission::refuses(&lab.node, stage));
-            }
-        }
+#[test]
+#[ignore = "kubernetes: needs root, kubelet and containerd"]
+fn delivery_on_kubelet() -> anyhow::Result<()> {
+    let stage = Stage::from_env()?;
+    let mut lab = start(&stage)?;
+    for (name, case) in CASES {
+        println!("{name}");
+        case(&mut lab).context(name)?;
     }
-    suite.finish()
+    admission::refuses(&lab.node, &stage).context(admission::CASE)
 }
 
-fn start() -> anyhow::Result<(&'static Stage, Lab)> {
-    let stage = Stage::shared(GuestKind::Process)?;
+fn start(stage: &Stage) -> anyhow::Result<Lab> {
     let ipam = json!({"type": "host-local", "ranges": [[{"subnet": "10.64.3.0/26"}]]});
     let network = json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [{"type": "nova-cni", "ipam": ipam}]});
-    let lab = Lab { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? };
-    Ok((stage, lab))
+    Ok(Lab { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? })
 }
 
 /// A pod as its author would write it: without any right, and with one volume of the driver, in which it serves. It prints its mounts.
@@ -228,7 +212,7 @@ fn disturb(node: &Node) -> anyhow::Result<()> {
 
 fn outlives_api(lab: &mut Lab) -> anyhow::Result<()> {
     let (node, pod) = (&lab.node, lab.node.wait_running("first")?);
-    let program = Stage::shared(GuestKind::Process)?.host("nova-uds-csi");
+    let program = Stage::from_env()?.host("nova-uds-csi");
     let ready = || node.command(&program).arg("--ready").output().context("the driver is asked");
     // The first address of services is in the certificate of the API server, and no interface has it yet.
     run(node.command("sed").args(["--in-place", "s/10.88.0.1/10.96.0.1/", "/run/kubernetes/kubelet.kubeconfig"]))?;

@@ -9,22 +9,13 @@ use std::time::{Duration, Instant};
 
 use self::client::OpaClient;
 
-const VERSION: &str = "1.22.3";
 const START: Duration = Duration::from_secs(60);
 
-/// The program, from `NOVA_OPA` or from where `cargo xtask setup` puts it. `None` means that the caller skips.
-pub(crate) fn program() -> Option<PathBuf> {
-    let cached = Path::new(env!("CARGO_TARGET_TMPDIR"))
-        .parent()
-        .map(|target| target.join("nova-cache/tools").join(format!("opa-{VERSION}")).join("opa"));
-    let named = std::env::var_os("NOVA_OPA").map(PathBuf::from);
-    let found = named.or(cached).filter(|path| path.is_file());
-    if found.is_none() {
-        let in_ci = ["CI", "NOVA_CI"].iter().any(|name| std::env::var_os(name).is_some());
-        assert!(!in_ci, "no OPA {VERSION}: run cargo xtask setup");
-        println!("SKIPPED: no OPA {VERSION}; cargo xtask setup builds it");
-    }
-    found
+/// Finds `opa` on `PATH`. Panics if it is missing.
+pub(crate) fn program() -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).map(|dir| dir.join("opa")).find(|file| file.is_file());
+    found.expect("opa is not on PATH: run `cargo xtask test --ci`")
 }
 
 /// Runs it to its end: standard output when it succeeded, standard error when not.

@@ -50,13 +50,9 @@ impl Node {
         node
     }
 
-    /// With mounts that nobody else sees, and no network. `None` where only root can have that.
-    pub(crate) fn with_mounts() -> Option<Self> {
-        if !geteuid().is_root() {
-            assert!(std::env::var_os("NOVA_CI").is_none(), "this test needs root");
-            println!("SKIPPED: only root can mount a folder for another group");
-            return None;
-        }
+    /// With mounts that nobody else sees, and no network. Needs root.
+    pub(crate) fn with_mounts() -> Self {
+        assert!(geteuid().is_root(), "this test needs root");
         // Of this thread, and of the programs that it starts.
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).expect("namespaces");
         let none = None::<&str>;
@@ -65,7 +61,7 @@ impl Node {
         // With it all mounts below it go.
         mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).expect("mounted");
         node.run();
-        Some(node)
+        node
     }
 
     /// Starts the program, and waits until a kubelet can find it.

@@ -1,0 +1,8 @@
+//! Integration tests of nova-kata.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod cni;
+mod deploy;
+mod push;
+mod shim;

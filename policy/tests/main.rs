@@ -1,0 +1,11 @@
+//! Integration tests of nova-policy.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod bundle_vectors;
+mod cli;
+mod cli_files;
+mod cli_profile;
+mod cli_support;
+#[cfg(feature = "wasm")]
+mod opa;

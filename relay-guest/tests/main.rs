@@ -1,0 +1,14 @@
+//! Integration tests of the guest programs.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod app_sockets;
+mod common;
+mod egress_sockets;
+mod guest;
+mod init;
+mod relay;
+mod service;
+mod shim;
+mod streams;
+mod trust;

@@ -1,0 +1,19 @@
+//! Integration tests of the node agent.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod agent;
+mod common;
+mod conform;
+mod containers;
+mod controller;
+mod dedicated;
+mod flows;
+mod guests;
+mod instances;
+mod kata;
+mod keep;
+mod server;
+mod spire;
+mod stand;
+mod vmm;

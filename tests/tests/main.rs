@@ -1,0 +1,19 @@
+//! Integration tests of the whole system.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod architecture;
+mod chaos;
+mod conventions;
+mod deputy;
+mod e2e;
+mod examples;
+mod kubernetes;
+mod node_vm;
+mod ovs;
+mod scenario;
+mod source;
+mod uds;
+mod upgrade;
+mod upgrade_script;
+mod vsock;

@@ -1,0 +1,7 @@
+//! Integration tests of nova-uds-csi.
+
+#![allow(clippy::panic, reason = "tests fail by panicking")]
+
+mod broker;
+mod descriptors;
+mod node;
