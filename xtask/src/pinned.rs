@@ -103,7 +103,7 @@ impl Pinned {
         }
         let dir =
             self.find().ok_or_else(|| anyhow!("{name} {version} is not on PATH and failed to install:{errors}"))?;
-        eprintln!("{name} {version} failed to install; using the one in {}", dir.display());
+        eprintln!("using {name} from {}, because {version} is unavailable:{errors}", dir.display());
         Ok(dir)
     }
 

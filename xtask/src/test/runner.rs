@@ -99,6 +99,7 @@ impl Runner<'_> {
         command.args(["--include-ignored", "--exact", "--test-threads", threads]);
         command.args(others.flat_map(|test| ["--skip", &test.name]));
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
+        eprintln!("     Running {}", binary.strip_prefix(places::root()).unwrap_or(binary).display());
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let (mut last, mut failures) = (String::new(), Vec::new());
         for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {
