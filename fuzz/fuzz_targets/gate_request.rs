@@ -19,8 +19,11 @@ fn run(input: &[u8], cut: usize) -> (usize, Option<Refusal>) {
         let progress = gate.feed(&held);
         held.drain(..progress.release);
         released += progress.release;
-        if progress.refusal.is_some() {
-            return (released, progress.refusal);
+        match progress.refusal {
+            // The PROXY v2 signature starts with empty lines, which are refused without waiting for the rest of it.
+            Some(Refusal::ProxyHeader) => return (released, Some(Refusal::BadRequestLine)),
+            Some(refusal) => return (released, Some(refusal)),
+            None => {}
         }
     }
     (released, None)
