@@ -4,7 +4,9 @@
 use libfuzzer_sys::fuzz_target;
 use nova_supervisor::headers::proxy_v2::{Tls, header};
 
-fuzz_target!(|input: (u16, u16, &[u8], &str, Option<&[u8]>, &str, Option<&str>)| {
+type Input<'a> = (u16, u16, &'a [u8], &'a str, Option<&'a [u8]>, &'a str, Option<&'a str>);
+
+fuzz_target!(|input: Input<'_>| {
     let (from, to, alpn, server_name, certificate, common_name, spiffe_id) = input;
     let tls = Tls { version: "TLS 1.3", alpn, server_name, certificate, common_name, spiffe_id };
     let Ok(bytes) = header(([10, 0, 0, 1], from).into(), ([10, 0, 0, 2], to).into(), Some(&tls)) else { return };
