@@ -84,8 +84,8 @@ fn ends_clean(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;
-    let mut words = BufReader::new(demo.stderr.take().context("stderr")?);
-    let run = until_guests_serve(&mut words)?;
+    let mut stderr = BufReader::new(demo.stderr.take().context("stderr")?);
+    let run = until_guests_serve(&mut stderr)?;
     let before = processes_of(&run)?;
     if before < 10 {
         bail!("only {before} processes name {run}: this test looks for the wrong thing");
@@ -109,19 +109,20 @@ fn ends_clean(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     if std::fs::exists(&run)? { bail!("{run} is left") } else { Ok(()) }
 }
 
-/// The folder of the run, once everything is up.
-fn until_guests_serve(words: &mut impl BufRead) -> anyhow::Result<String> {
-    let (mut run, mut line) = (None, String::new());
-    while words.read_line(&mut line)? > 0 {
-        if let Some(folder) = line.trim_end().strip_prefix("run folder ") {
-            run = Some(folder.to_owned());
+/// Forwards the demo's progress until its guests serve, and returns the run directory.
+fn until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> {
+    let mut run = None;
+    for line in stderr.lines() {
+        let line = line?;
+        eprintln!("{line}");
+        if let Some(directory) = line.strip_prefix("run folder ") {
+            run = Some(directory.to_owned());
         }
-        if line.contains("until their workloads serve") {
-            return run.context("the demo named no folder");
+        if line.contains("until their workloads serve ... done") {
+            return run.context("the demo did not print its run directory");
         }
-        line.clear();
     }
-    bail!("the demo ended before its guests served")
+    bail!("the demo exited before its guests served; see its output above")
 }
 
 /// How many processes were started for the run: its folder is in their environment.

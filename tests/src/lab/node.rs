@@ -17,7 +17,7 @@ use super::identities::{Identities, Issuer};
 use super::instance::{Home, Instance, WORKLOAD_CA};
 use super::net::Network;
 use super::pki::{Ca, Handover};
-use super::spawn::{command, run};
+use super::spawn::{command, log_tail, run};
 use super::spire::Spire;
 use super::stage::{GuestKind, Stage};
 use super::svids::SvidFiles;
@@ -185,6 +185,18 @@ impl Node {
             }
             Ok(())
         })
+        .inspect_err(|_| self.print_boot_logs(workloads))
+    }
+
+    /// Prints the logs that explain a failed boot. They are in a tmpfs that disappears with the run.
+    fn print_boot_logs(&self, workloads: &[Workload]) {
+        eprintln!("\n{}", self.last_words());
+        for Workload { pod, .. } in workloads {
+            let files = fs::read_dir(self.run.join("novalet/pods").join(pod)).into_iter().flatten().flatten();
+            for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == "log")) {
+                eprintln!("{}:\n{}", log.display(), log_tail(&log));
+            }
+        }
     }
 
     /// Fails when a process of the node has ended.

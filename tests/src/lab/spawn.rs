@@ -155,9 +155,7 @@ impl Proc {
     /// The end of what it printed.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(25)..].join("\n")
+        log_tail(&self.log)
     }
 
     /// Fails when the process has ended.
@@ -199,6 +197,14 @@ impl Drop for Proc {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Returns the last lines of a log file, or nothing if it cannot be read.
+pub(super) fn log_tail(log: &Path) -> String {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(25)..].join("\n")
 }
 
 /// What must not outlive us ends with the thread that started it, whoever else is left of us. So all are started by one that never ends.
