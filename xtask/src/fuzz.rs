@@ -116,14 +116,14 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
     let artifacts = places::root().join("fuzz/artifacts").join(target);
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;
-    let before = files(&artifacts)?;
     let mut command = Command::new(bins.join(target));
     command.arg(&corpus).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
     command.arg(format!("-timeout={TIMEOUT}")).arg(format!("-rss_limit_mb={MEMORY}")).arg("-print_final_stats=1");
     let output = command.output().with_context(|| format!("cannot run {target}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    let finding = files(&artifacts)?.into_iter().find(|file| !before.contains(file));
+    // Not a directory listing, which would miss a crash that an earlier run has already saved.
+    let finding = said.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
     if !output.status.success() && finding.is_none() {
         bail!("{target} ended with {} and left no input behind:\n{said}", output.status);
     }
