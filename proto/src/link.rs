@@ -17,6 +17,8 @@ pub const GUEST_PORT: u32 = 15080;
 pub const MIN_GUEST_PORT: u32 = 15000;
 /// Longest line of the hybrid-vsock handshake, in bytes, with its line feed (Cloud Hypervisor and Firecracker use 32).
 pub const HYBRID_LINE_MAX: usize = 32;
+/// The line that nova-init prints on a microVM's console once the relay listens. The node agent waits for it.
+pub const RELAY_READY: &str = "nova-init: relay ready";
 
 /// The line that asks a hybrid-vsock muxer for a port of its guest.
 #[must_use]

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use nix::sys::prctl;
 use nix::unistd::{Pid, getegid};
+use nova_proto::link::RELAY_READY;
 use tokio::sync::oneshot;
 
 use self::children::{Children, FORWARDER, RELAY, StartError};
@@ -192,6 +193,9 @@ async fn supervise(
     ready: oneshot::Sender<()>,
 ) -> Result<i32, InitError> {
     let relay = children.start_relay(config, handed).await?;
+    if config.is_guest_init {
+        eprintln!("{RELAY_READY}");
+    }
     let forwarder = if config.syscalls { Some(start_forwarder(config, children).await?) } else { None };
     let (trust, keeper) = trust::prepare(config).await.map_err(InitError::Trust)?;
     let app = if config.is_service() {

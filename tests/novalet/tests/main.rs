@@ -13,6 +13,7 @@ mod guests;
 mod instances;
 mod kata;
 mod keep;
+mod microvm;
 mod server;
 mod spire;
 mod stand;

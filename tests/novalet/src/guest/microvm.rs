@@ -12,6 +12,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use super::config::{GuestPlace, Link};
+use super::gate::SocketGate;
 use super::{Accel, Boot, Guest, GuestError, config_bytes, failed, wait_for_socket};
 use crate::children::Owned;
 use crate::image::{BaseImage, ImageSpec, Machine};
@@ -103,12 +104,12 @@ impl Microvm {
         let initrd = own.join("initrd.cpio");
         self.base.with_pod_segment(&config_bytes(boot, self.place())?, &initrd)?;
         let uplink = boot.folders.of_vmm().join("vhost.sock");
-        let vhost = match &self.options.vsock {
-            Vsock::Device(program) => Some(self.serve_vsock(program, boot, &uplink).await?),
-            Vsock::Kernel => None,
-        };
-        let serial = own.join("serial.log");
+        let serial = boot.folders.console();
         give_files(boot.vmm_user, &initrd, &serial).map_err(failed("give to its VMM what is in", own))?;
+        let backend = match &self.options.vsock {
+            Vsock::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
+            Vsock::Kernel => Vec::new(),
+        };
         let vsock = self.vsock_device(boot.cid, &uplink);
         let command = self.qemu(boot.placement.guest.memory_mib, &initrd, vsock, &serial);
         let mut launch = Launch::in_own_network(command).as_vmm(boot.vmm_user);
@@ -116,11 +117,11 @@ impl Microvm {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
         }
         let qemu = boot.launch("qemu", &self.options.self_exe, launch, "qemu.log")?;
-        Ok(Guest { children: [qemu].into_iter().chain(vhost).collect(), sandbox: None })
+        Ok(Guest { children: [qemu].into_iter().chain(backend).collect(), sandbox: None })
     }
 
-    /// Starts the process between the pod's hybrid socket and `uplink`, which QEMU connects to.
-    async fn serve_vsock(&self, program: &Path, boot: &Boot<'_>, uplink: &Path) -> Result<Owned, GuestError> {
+    /// Starts the process between the pod's hybrid socket and `uplink`, which QEMU connects to, and the socket's gate.
+    async fn serve_vsock(&self, program: &Path, boot: &Boot<'_>, uplink: &Path) -> Result<Vec<Owned>, GuestError> {
         let _ = fs::remove_file(uplink);
         let socket = boot.folders.shared.join(&boot.placement.socket_file);
         let vm = format!("guest-cid={OWN_CID},socket={},uds-path={}", uplink.display(), socket.display());
@@ -129,7 +130,9 @@ impl Microvm {
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
         wait_for_socket(&socket, &vhost).await?;
-        Ok(vhost)
+        let gate = SocketGate::new(boot.folders, &boot.placement.socket_file);
+        gate.close().map_err(failed("rename", &socket))?;
+        Ok(gate.open_when_ready().into_iter().chain([vhost]).collect())
     }
 
     fn place(&self) -> GuestPlace {

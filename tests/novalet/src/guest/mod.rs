@@ -2,6 +2,7 @@
 
 mod accel;
 pub mod config;
+mod gate;
 mod kata;
 mod microvm;
 mod process;
@@ -24,6 +25,7 @@ use crate::image::ImageError;
 use crate::launch::Launch;
 use crate::placement::Placement;
 use config::{GuestConfig, LinkPorts};
+use gate::SocketGate;
 use kata::Sandbox;
 
 /// How long the muxer may take to make the hybrid socket.
@@ -88,6 +90,11 @@ impl PodFolders {
     #[must_use]
     pub fn of_vmm(&self) -> PathBuf {
         self.own.join("vmm")
+    }
+
+    /// The log of a microVM's serial console.
+    fn console(&self) -> PathBuf {
+        self.own.join("serial.log")
     }
 
     /// Removes both folders, apart from the logs when `keep_logs`. What holds the boot token goes in any case.
@@ -163,7 +170,7 @@ pub struct Guest {
 }
 
 impl Guests {
-    /// Starts the guest of `boot` and waits until its hybrid socket is there. A container is somebody else's.
+    /// Starts the guest of `boot`. A microVM's hybrid socket appears once it has booted. Containers are started elsewhere.
     ///
     /// # Errors
     /// When a program, a file or a right is missing; nothing is left running then.
@@ -247,6 +254,11 @@ impl Guest {
             }
         }
         (Self { children, sandbox: None }, missing)
+    }
+
+    /// Resumes waiting for an adopted microVM to boot, if the previous agent had not yet published its socket.
+    pub(crate) fn resume_boot(&mut self, folders: &PodFolders, socket_file: &str) {
+        self.children.extend(SocketGate::new(folders, socket_file).open_when_ready());
     }
 
     /// Gives a machine that somebody else has started its configuration; supervisors must know the machine by then. Other guests have

@@ -15,7 +15,8 @@ impl Actor {
     /// Goes on with the guest that an agent before us has started, if there is one.
     pub(super) fn resume(&mut self) {
         let adopted = self.node.adopted().remove(&self.uid());
-        let Some(adopted) = adopted else { return };
+        let Some(mut adopted) = adopted else { return };
+        adopted.guest.resume_boot(&self.folders, &adopted.placement.socket_file);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
         // Its flows are added again: the switch may have lost them.
