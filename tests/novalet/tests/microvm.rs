@@ -24,6 +24,7 @@ fn publishes_socket_after_agent_restart() {
     // Pausing the guest keeps the first agent from finishing the job.
     kill(qemu, Signal::SIGSTOP).expect("QEMU is running");
     agent.kill();
+    assert!(agent.path("guests/a/v.sock.booting").exists(), "the guest was paused too late");
     kill(qemu, Signal::SIGCONT).expect("QEMU outlives the agent");
     with_options(&["--keep"], |options| agent.start_again(&[], options));
     assert_first_connection_succeeds(&agent);

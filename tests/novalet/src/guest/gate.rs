@@ -17,6 +17,8 @@ use super::PodFolders;
 use crate::children::Owned;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After this long the guest's driver has almost certainly started, and the console line was lost or garbled.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Only the kernel and nova-init write to the console before [`RELAY_READY`].
 const MAX_CONSOLE_BYTES: u64 = 1 << 20;
 
@@ -56,7 +58,16 @@ impl SocketGate {
     }
 
     async fn wait_and_open(&self) -> io::Result<()> {
+        let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
         while !self.is_guest_ready()? {
+            if tokio::time::Instant::now() >= deadline {
+                tracing::warn!(
+                    console = %self.console.display(),
+                    "guest did not print {RELAY_READY:?} within {READY_TIMEOUT:?}, publishing its socket anyway; \
+                     check the console log, and that nova-init is from this release"
+                );
+                break;
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         fs::rename(&self.hidden, &self.socket)
@@ -66,5 +77,22 @@ impl SocketGate {
         let mut console = Vec::new();
         File::open(&self.console)?.take(MAX_CONSOLE_BYTES).read_to_end(&mut console)?;
         Ok(String::from_utf8_lossy(&console).contains(RELAY_READY))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn opens_after_timeout() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let [socket, hidden, console] = ["v.sock", "hidden", "serial.log"].map(|name| dir.path().join(name));
+        fs::write(&hidden, "")?;
+        fs::write(&console, "nova-init: relay[ 2.1] kernel message\n ready\n")?;
+        let (gate, start) = (SocketGate { socket, hidden, console }, tokio::time::Instant::now());
+        tokio::time::timeout(READY_TIMEOUT * 2, gate.wait_and_open()).await??;
+        assert!(gate.socket.exists() && start.elapsed() >= READY_TIMEOUT);
+        Ok(())
     }
 }

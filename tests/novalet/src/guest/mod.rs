@@ -201,6 +201,13 @@ impl Guests {
         }
     }
 
+    /// Resumes waiting for an adopted microVM to boot, if the previous agent had not yet published its socket.
+    pub(crate) fn resume_boot(&self, guest: &mut Guest, folders: &PodFolders, socket_file: &str) {
+        if matches!(self, Self::Microvm(_)) && !self.need_cid() {
+            guest.children.extend(SocketGate::new(folders, socket_file).open_when_ready());
+        }
+    }
+
     /// Whether a pod starts only when somebody has said which sandbox it has.
     #[must_use]
     pub fn need_sandbox(&self) -> bool {
@@ -254,11 +261,6 @@ impl Guest {
             }
         }
         (Self { children, sandbox: None }, missing)
-    }
-
-    /// Resumes waiting for an adopted microVM to boot, if the previous agent had not yet published its socket.
-    pub(crate) fn resume_boot(&mut self, folders: &PodFolders, socket_file: &str) {
-        self.children.extend(SocketGate::new(folders, socket_file).open_when_ready());
     }
 
     /// Gives a machine that somebody else has started its configuration; supervisors must know the machine by then. Other guests have

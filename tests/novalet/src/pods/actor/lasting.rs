@@ -16,7 +16,7 @@ impl Actor {
     pub(super) fn resume(&mut self) {
         let adopted = self.node.adopted().remove(&self.uid());
         let Some(mut adopted) = adopted else { return };
-        adopted.guest.resume_boot(&self.folders, &adopted.placement.socket_file);
+        self.node.guests.resume_boot(&mut adopted.guest, &self.folders, &adopted.placement.socket_file);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
         // Its flows are added again: the switch may have lost them.
