@@ -3,7 +3,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use nova_harness::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2, HEADERS, PING, PREFACE, PRIORITY,
@@ -143,7 +142,6 @@ fn resets_of_a_stream_that_is_reset_already_are_ended_too() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
-    const MOST: u32 = 20_000;
     let node = Node::with(plan());
     // The app takes requests and answers none.
     node.guest(A).serve(|mut link, app| {
@@ -153,32 +151,17 @@ fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
         }
     });
     let mut h2 = connect(&node);
-    let mut sent = 0_usize;
-    for n in 0..MOST {
-        let stream = 1 + 2 * n;
-        let request = frame(HEADERS, END_HEADERS | 1, stream, &nova_harness::hpack_of(&head("GET", "/v1/orders/1")));
-        if h2.try_bytes(&request).is_err() {
-            break;
+    // The budget is 200 resets and refills over time. Each round's resets go in one write, so the outcome does not depend on speed:
+    // the first round is within the budget, and the second, of as many streams as may be open, exceeds it.
+    for round in [0..200_u32, 200..450] {
+        let streams = round.clone().map(|n| 1 + 2 * n);
+        for stream in streams.clone() {
+            h2.headers(stream, &head("GET", "/v1/orders/1"), true);
         }
-        sent += 1;
-        let wanted = sent;
-        let deadline = std::time::Instant::now() + Duration::from_secs(2);
-        while node.guest(A).app.seen().len() < wanted && std::time::Instant::now() < deadline {
-            std::thread::yield_now();
-        }
-        let is_over = |line: &Value| is(line, &[("kind", "connection"), ("dest_host", "plain")]);
-        until("the app has it, or the connection is over", || {
-            node.guest(A).app.seen().len() >= wanted || !node.audit_that(is_over).is_empty()
-        });
-        if h2.try_bytes(&frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).is_err() {
-            break;
-        }
-        if node.guest(A).app.seen().len() < wanted {
-            break;
-        }
+        until("the app has every request", || node.guest(A).app.seen().len() == round.end as usize);
+        let resets: Vec<u8> = streams.flat_map(|stream| frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).collect();
+        h2.try_bytes(&resets).expect("the connection is open");
     }
-    // Some resets a second are forgiven, so a slow machine sends more of them.
-    assert!((200..MOST as usize).contains(&sent), "{sent} streams");
     ended_calmly(&node, h2, &["reset_flood"]);
 }
 
