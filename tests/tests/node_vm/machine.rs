@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use nova_tests::lab::stage::Stage;
 use nova_tests::node_vm::PERMISSION;
 
-/// From the start of QEMU to its end: minutes, and many more beside a compiler.
+/// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
 const DEADLINE: Duration = Duration::from_secs(2700);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -41,7 +41,11 @@ impl Qemu {
             .args(["--pdeathsig", "KILL"])
             .arg(stage.qemu.as_deref().context("no QEMU")?)
             .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"])
-            .args(["-accel", "tcg", "-cpu", "max", "-machine", "q35", "-smp", "2", "-m", "3072"])
+            .args(["-accel", "tcg", "-cpu", "max", "-machine", "q35", "-smp", "1", "-m", "3072"])
+            // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a
+            // real-time clock, a slow host makes the nested guests many times slower, and they miss the
+            // supervisor's deadlines.
+            .args(["-icount", "shift=0,sleep=off"])
             .args(["-append", &line, "-serial"])
             .arg(format!("file:{}", serial.display()))
             .arg("-kernel")
