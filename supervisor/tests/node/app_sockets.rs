@@ -198,7 +198,10 @@ fn whoever_looks_at_an_app_that_is_not_reached_reads_why_and_what_to_do() {
 #[test]
 fn an_app_is_asked_for_its_health_as_localhost() {
     let node = start(ANYWHERE);
-    node.edit_endpoint("u", json!({"ports": {"https": {"health": {"http_path": "/live"}}, "rpc": null, "raw": null}}));
+    let ports = json!({"https": {"health": {"http_path": "/live"}}, "rpc": null, "raw": null});
+    node.edit_endpoint("u", json!({"generation": 2, "ports": ports}));
+    // Otherwise the app could pass the previous connect-only check, and an endpoint that has served keeps its listeners.
+    until("the edit is applied", || node.endpoint("u").is_some_and(|row| row["generation"] == 2));
     let sick = OnNode::start(&folder(&node), |mut link, app| {
         while let Ok(request) = nova_harness::read_request(&mut link) {
             app.saw(&request);
@@ -208,8 +211,10 @@ fn an_app_is_asked_for_its_health_as_localhost() {
     until("it is asked", || !sick.app.seen().is_empty());
     let asked = sick.app.seen().remove(0);
     assert!(asked.starts_with("GET /live HTTP/1.1\r\n") && asked.contains("host: localhost\r\n"), "{asked}");
-    // It may have been asked whether it listens alone, before the other check was in force.
-    until("nobody is led to it", || node.stage("u").as_deref() == Some("egress only"));
+    until("the failed check is reported", || {
+        node.endpoint("u").is_some_and(|row| row.to_string().contains("/live must give 2xx"))
+    });
+    assert_eq!(node.stage("u").as_deref(), Some("egress only"));
     drop(sick);
     let _well = OnNode::start(&folder(&node), polite);
     node.wait_serving(&["u"]);
