@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nova_harness::bundles::{ALSO_B, HOUR, NODE, Node, ONLY_A, X_READS_A, X_READS_B, impatient, signed};
 use nova_policy::bundle::{KeyPair, SigningKey};
-use nova_supervisor::bundles::{BundleFeed, Outcome};
+use nova_supervisor::bundles::{BundleFeed, Outcome, Timing};
 use nova_supervisor::config::{BundleSource, BundleUrl, HttpSource, Reach};
 
 /// Longer than anything here takes on a busy machine.
@@ -35,6 +35,11 @@ fn head(stream: &mut UnixStream) -> String {
 
 impl Server {
     fn start(handler: impl FnMut(&str, UnixStream) + Send + 'static) -> Self {
+        // A short timeout would interrupt large downloads on a busy machine.
+        Self::with_timing(Timing { patience: PATIENCE, ..impatient() }, handler)
+    }
+
+    fn with_timing(timing: Timing, handler: impl FnMut(&str, UnixStream) + Send + 'static) -> Self {
         let mut node = Node::at(SystemTime::now());
         let socket = node.dir.path().join("server.sock");
         let url = BundleUrl {
@@ -55,7 +60,7 @@ impl Server {
                 (answer.lock().expect("no panic"))(&head, stream);
             }
         });
-        let feed = Arc::new(node.feed().with_timing(impatient()));
+        let feed = Arc::new(node.feed().with_timing(timing));
         feed.start(SystemTime::now());
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
@@ -218,7 +223,9 @@ fn a_policy_that_a_jump_of_the_clock_has_ended_decides_again_although_the_server
 
 #[test]
 fn a_server_that_is_slow_or_away_changes_nothing() {
-    let server = with_5();
+    let server = Server::with_timing(impatient(), |_, stream| drop(stream));
+    server.answer(serve(server.node.bundle(5, ONLY_A), "five"));
+    server.until_active(5);
     let held = Arc::new(Mutex::new(Vec::new()));
     let keep = Arc::clone(&held);
     server.answer(move |_, stream| keep.lock().expect("no panic").push(stream));

@@ -441,7 +441,8 @@ async fn an_agent_that_says_nothing_is_asked_anew() {
 #[tokio::test]
 async fn thousands_of_workloads_share_one_connection() {
     const MANY: usize = 2000;
-    let stage = Stage::new();
+    // A call that times out behind the others would reconnect and repeat them.
+    let stage = Stage::timed(SpireTiming { last_retry: HOUR, silence: HOUR, ..SpireTiming::default() });
     let shared = stage.agent.issue(A);
     let mut all: Vec<_> = (0..MANY).map(|n| stage.subscribe(&format!("w{n}"))).collect();
     // One certificate for all of them, since this is about streams: the ID is A's.
