@@ -556,10 +556,16 @@ fn a_kept_connection_takes_one_last_request_when_the_supervisor_stops_and_says_t
 
 #[test]
 fn the_socket_of_a_guest_stays_until_its_relay_can_have_learned_of_the_end() {
-    let node = Node::start();
+    let node = Node::with(Plan { workers: 1, ..Plan::default() });
     let socket = std::path::PathBuf::from(format!("{}_15001", nova_harness::socket_of(&node.dir, X).display()));
     let mut presence = node.guest(X).dial(5, nova_harness::token(X), "");
-    until("it is counted", || node.open("x") == 1);
+    // A connection is counted before its hello is read, and a presence that begins during the drain does not delay it. A round trip
+    // on a later connection lets the only worker read the hello first.
+    let mut later = node.proxy(X);
+    later.send("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n");
+    assert_eq!(nova_harness::read_answer(&mut later).expect("a response").status, 403);
+    drop(later);
+    until("only the presence is open", || node.open("x") == 1);
     assert!(socket.exists());
     let began = Instant::now();
     node.terminate();
