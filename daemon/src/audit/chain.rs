@@ -1,26 +1,44 @@
-//! A chain through a log: each line ends with the SHA-256 of the line before it, so that none can be changed, removed or added without
-//! every later one being written anew. [`verify`] looks whether that is so.
+//! The hash chain of a log: each line ends with the SHA-256 of the previous chained line, so changing, removing or
+//! adding one requires rewriting all later ones. [`verify`] checks that the chain covers every byte.
 //!
-//! A line that a killed process could not finish is no part of the chain: the next line follows on the last whole one.
+//! A crash or a full disk can leave a torn line. The writer covers such a gap with a chained record that holds its hash:
+//!
+//! ```text
+//! {"a":1,"previous":"…"}                       A
+//! {"a":                                        gap
+//! {"kind":"torn","sha256":"…","previous":"…"}  hash of the gap, hash of A
+//! ```
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, BufReader};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 
-use super::search::{MAX_LINE, Tail, next_line};
+use super::search::MAX_LINE;
 use crate::files;
 
 /// The last field of a line: no text in a line has such quotes.
 const FIELD: &[u8] = b",\"previous\":\"";
+/// The length of that field with its value and the closing brace.
+const SUFFIX_LEN: usize = FIELD.len() + 2 * size_of::<Hash>() + 2;
+/// The start of the record that covers a gap.
+const TORN: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
 /// What the first line of a chain names.
 const NOTHING: Hash = [0; 32];
 /// Faults that are told one by one.
 const TOLD: usize = 100;
+/// How many bytes at the end of a file are searched for a chained line.
+const TAIL: u64 = 4 * MAX_LINE as u64;
+/// The longest gap that a starting writer covers, in bytes. It bounds the startup time.
+const MAX_GAP: u64 = 64 << 20;
+/// How often, and how long, [`verify`] waits for a running writer to finish the last line.
+const WRITER_RETRIES: usize = 3;
+const WRITER_DELAY: Duration = Duration::from_millis(50);
 
 type Hash = [u8; 32];
 
@@ -28,26 +46,83 @@ type Hash = [u8; 32];
 pub(super) struct Chain(Hash);
 
 impl Chain {
-    /// Goes on behind the last line at `path`, or of the file beside it that it was renamed to.
-    pub(super) fn after(path: &Path) -> Self {
-        Self(last_of(path).or_else(|| last_of(&renamed(path)?)).unwrap_or(NOTHING))
+    /// Continues the chain in the file at `path`, or in the file that it was renamed to. Appends a record to `held` for
+    /// each gap after the last chained line.
+    pub(super) fn resume(path: &Path, held: &mut Vec<u8>) -> Self {
+        let end_of = |path: &Path| {
+            let end = End::read(path, TAIL).filter(|end| end.last.is_some());
+            end.or_else(|| End::read(path, MAX_GAP)).unwrap_or_default()
+        };
+        let current = end_of(path);
+        let former = if current.last.is_none() { renamed(path) } else { None };
+        let former = former.map(|path| end_of(&path)).unwrap_or_default();
+        let mut chain = Self(current.last.or(former.last).unwrap_or(NOTHING));
+        for gap in former.gap.into_iter().chain(current.gap) {
+            chain.cover(gap, held);
+        }
+        chain
     }
 
     /// Adds whole lines to `held`, each with the hash of the one before it.
     pub(super) fn link(&mut self, lines: &[u8], held: &mut Vec<u8>) {
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
-            let (text, from) = (trimmed(line), held.len());
-            if let Some(open) = text.strip_suffix(b"}") {
-                held.extend_from_slice(open);
-                held.extend_from_slice(FIELD);
-                held.extend_from_slice(hex::encode(self.0).as_bytes());
-                held.extend_from_slice(b"\"}");
-                self.0 = hash(&held[from..]);
-            } else {
-                held.extend_from_slice(text);
+            match trimmed(line).strip_suffix(b"}") {
+                Some(fields) => self.append(fields, held),
+                None => held.extend([trimmed(line), b"\n"].concat()),
             }
-            held.push(b'\n');
         }
+    }
+
+    /// Covers the first `written` bytes of `held`, which remain as a torn line in a file that was rotated away.
+    pub(super) fn cover_partial_write(&mut self, written: usize, held: &mut Vec<u8>) {
+        let pending = std::mem::take(held);
+        let lines = || pending.split(|byte| *byte == b'\n').filter_map(|line| Some((line, named(line)?)));
+        self.0 = lines().next().map_or(self.0, |(_, previous)| previous);
+        self.cover(hash(&[&pending[..written], b"\n"].concat()), held);
+        for (line, _) in lines() {
+            self.append(&line[..line.len() - SUFFIX_LEN], held);
+        }
+    }
+
+    fn cover(&mut self, gap: Hash, held: &mut Vec<u8>) {
+        self.append(&[TORN, hex::encode(gap).as_bytes(), b"\""].concat(), held);
+    }
+
+    /// Appends a line, given as a JSON object without its closing brace.
+    fn append(&mut self, fields: &[u8], held: &mut Vec<u8>) {
+        let from = held.len();
+        for part in [fields, FIELD, hex::encode(self.0).as_bytes(), b"\"}"] {
+            held.extend_from_slice(part);
+        }
+        self.0 = hash(&held[from..]);
+        held.push(b'\n');
+    }
+}
+
+/// The hashes of the last chained line of a file and of the gap after it.
+#[derive(Default)]
+struct End {
+    last: Option<Hash>,
+    gap: Option<Hash>,
+}
+
+impl End {
+    /// Reads the last `window` bytes. Returns `None` for a missing file, a device, or a gap longer than the window.
+    fn read(path: &Path, window: u64) -> Option<Self> {
+        let mut file = files::open(path).ok()?;
+        let from = file.metadata().ok()?.len().saturating_sub(window);
+        file.seek(SeekFrom::Start(from)).ok()?;
+        let mut reader = BufReader::new(file.take(window));
+        if from > 0 {
+            reader.skip_until(b'\n').ok()?;
+        }
+        let mut end = Self::default();
+        let visit = |_, part: Part<'_>| match part {
+            Part::Line { text, .. } => end = Self { last: Some(hash(text)), gap: None },
+            Part::Gap(gap) => end.gap = Some(gap),
+        };
+        scan(reader, visit).ok()?;
+        (from == 0 || end.last.is_some()).then_some(end)
     }
 }
 
@@ -62,7 +137,11 @@ pub fn renamed(path: &Path) -> Option<PathBuf> {
     let mut former: Vec<_> =
         entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
     former.sort();
-    former.into_iter().rev().map(|(_, path)| path).find(|path| last_of(path).is_some())
+    former
+        .into_iter()
+        .rev()
+        .map(|(_, path)| path)
+        .find(|path| End::read(path, TAIL).is_some_and(|end| end.last.is_some()))
 }
 
 /// What the chain in some files says.
@@ -70,14 +149,10 @@ pub fn renamed(path: &Path) -> Option<PathBuf> {
 pub struct Verified {
     /// Lines that follow on the one before them.
     pub lines: u64,
-    /// Lines before the first one with a hash, such as an earlier release wrote: nothing vouches for them.
-    pub unchained: u64,
-    /// Lines that a killed process could not finish, as `file:line`, the first hundred. Nothing vouches for them either.
-    pub cut: Vec<String>,
+    /// Torn lines that the chain covers, as `file:line`: the first hundred.
+    pub torn: Vec<String>,
     /// The first line follows on one that is in none of the files.
     pub begins_inside: bool,
-    /// Where the chain begins anew, as `file:line`: the log was away when its writer started.
-    pub begins: Vec<String>,
     /// What does not fit: the first hundred places.
     pub faults: Vec<String>,
     /// Hash of the last line. Kept elsewhere, it shows later that everything up to here is still as it was.
@@ -89,17 +164,37 @@ pub struct Verified {
 /// Looks whether each line of `files`, the oldest first, follows on the one before it, and whether one has the hash `known`.
 ///
 /// # Errors
-/// The file that cannot be read or is no log, and why.
+/// The file that cannot be read, and why.
 pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<Verified, (PathBuf, io::Error)> {
-    let mut walk = Walk { found: Verified::default(), known, before: None };
+    let mut walk = Walk { found: Verified::default(), known, before: None, gaps: Vec::new(), has_records: false };
     // All before the first is read: whoever renames one meanwhile changes nothing.
-    let open = |path: &PathBuf| files::open(path).map_err(|error| (path.clone(), io::Error::from(error)));
-    let opened = files.iter().map(open).collect::<Result<Vec<File>, _>>()?;
-    for (path, file) in files.iter().zip(opened) {
-        walk.file(path, file).map_err(|error| (path.clone(), error))?;
+    let opened = files.iter().map(|path| snapshot(path).map_err(|error| (path.clone(), error)));
+    for (path, file) in files.iter().zip(opened.collect::<Result<Vec<_>, _>>()?) {
+        let visit = |number, part: Part<'_>| match part {
+            Part::Line { text, previous } => walk.line(text, previous, path, number),
+            Part::Gap(gap) => walk.gaps.push((gap, place(path, number))),
+        };
+        scan(BufReader::with_capacity(1 << 20, file), visit).map_err(|error| (path.clone(), error))?;
     }
+    walk.report_gaps();
     walk.found.last = walk.before.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
     Ok(walk.found)
+}
+
+/// Opens a file at its current length. A write that is in progress must not look like a torn line.
+fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
+    let file = files::open(path)?;
+    let mut length = file.metadata()?.len();
+    for _ in 0..WRITER_RETRIES {
+        let mut last = [b'\n'];
+        file.read_at(&mut last, length.saturating_sub(1))?;
+        if last == *b"\n" {
+            break;
+        }
+        std::thread::sleep(WRITER_DELAY);
+        length = file.metadata()?.len();
+    }
+    Ok(file.take(length))
 }
 
 struct Walk<'a> {
@@ -107,29 +202,35 @@ struct Walk<'a> {
     known: Option<&'a str>,
     /// The last line of the chain: its hash, and where it is.
     before: Option<(Hash, &'a Path, u64)>,
+    /// Gaps that no record has covered yet, and where they start.
+    gaps: Vec<(Hash, String)>,
+    /// Whether there was an ordinary record. Before the first one, a `torn` record may refer to an older file.
+    has_records: bool,
 }
 
 impl<'a> Walk<'a> {
-    fn file(&mut self, path: &'a Path, file: File) -> io::Result<()> {
-        let mut reader = BufReader::with_capacity(1 << 20, file);
-        let (mut line, mut number, mut is_log) = (Vec::new(), 0_u64, false);
-        while next_line(&mut reader, &mut line)? {
-            number += 1;
-            is_log |= self.line(trimmed(&line), path, number);
+    fn line(&mut self, text: &[u8], previous: Hash, path: &'a Path, number: u64) {
+        let covered = text.strip_prefix(TORN).and_then(|rest| decode(rest.get(..2 * size_of::<Hash>())?));
+        match covered.map(|covered| self.gaps.iter().position(|(gap, _)| *gap == covered)) {
+            Some(Some(at)) => {
+                let (_, place) = self.gaps.remove(at);
+                tell(&mut self.found.torn, || place);
+            }
+            Some(None) if self.has_records => tell(&mut self.found.faults, || {
+                format!("{} covers a torn line that was changed or removed", place(path, number))
+            }),
+            Some(None) => {}
+            None => {
+                self.report_gaps();
+                self.has_records = true;
+            }
         }
-        if is_log || number == 0 {
-            return Ok(());
-        }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "it has no whole line of a log, or is compressed"))
-    }
-
-    /// Says whether it is a whole one.
-    fn line(&mut self, text: &[u8], path: &'a Path, number: u64) -> bool {
-        let Some(named) = named(text) else { return self.unnamed(text, path, number) };
         match self.before {
-            None => self.found.begins_inside = named != NOTHING,
-            Some((before, ..)) if named == before => {}
-            Some(_) if named == NOTHING && number == 1 => tell(&mut self.found.begins, || place(path, number)),
+            None => self.found.begins_inside = previous != NOTHING,
+            Some((before, ..)) if previous == before => {}
+            Some(_) if previous == NOTHING && number == 1 => tell(&mut self.found.faults, || {
+                format!("{} starts a new chain; verify the files before it separately", place(path, number))
+            }),
             Some((_, file, at)) => tell(&mut self.found.faults, || {
                 let order = if number == 1 { "; name all files, the oldest first" } else { "" };
                 let (here, before) = (place(path, number), place(file, at));
@@ -140,21 +241,46 @@ impl<'a> Walk<'a> {
         self.found.lines += 1;
         self.found.has_known |= self.known.is_some_and(|known| known.eq_ignore_ascii_case(&hex::encode(hash)));
         self.before = Some((hash, path, number));
-        true
     }
 
-    fn unnamed(&mut self, text: &[u8], path: &Path, number: u64) -> bool {
-        let is_whole = text.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(text).is_ok();
-        if is_whole && self.before.is_none() {
-            self.found.unchained += 1;
-        } else if is_whole || !(text.is_empty() || text.starts_with(b"{")) {
-            let fault = "does not say which line it follows on: an earlier release wrote it, or somebody else";
-            tell(&mut self.found.faults, || format!("{} {fault}", place(path, number)));
-        } else {
-            tell(&mut self.found.cut, || place(path, number));
+    fn report_gaps(&mut self) {
+        for (_, place) in self.gaps.drain(..) {
+            let causes = "it was edited or compressed,\n  or it is torn and the writer has not restarted yet";
+            tell(&mut self.found.faults, || format!("{place} is not covered by the chain: {causes}"));
         }
-        is_whole
     }
+}
+
+/// A part of a log file.
+enum Part<'a> {
+    /// A chained line without its line feed.
+    Line { text: &'a [u8], previous: Hash },
+    /// The hash of consecutive other lines. A missing line feed at the end of the file counts as present.
+    Gap(Hash),
+}
+
+/// Splits all bytes of `reader` into parts, and calls `visit` with each one and its first line number.
+fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Part<'_>)) -> io::Result<()> {
+    let (mut piece, mut number, mut is_line_start) = (Vec::new(), 0, true);
+    let mut gap: Option<(u64, Sha256)> = None;
+    while reader.by_ref().take(MAX_LINE as u64).read_until(b'\n', &mut piece)? > 0 {
+        number += u64::from(is_line_start);
+        let is_whole = is_line_start && trimmed(&piece).len() < MAX_LINE;
+        if let Some(previous) = named(trimmed(&piece)).filter(|_| is_whole) {
+            if let Some((start, hasher)) = gap.take() {
+                visit(start, Part::Gap(hasher.finalize().into()));
+            }
+            visit(number, Part::Line { text: trimmed(&piece), previous });
+        } else {
+            gap.get_or_insert_with(|| (number, Sha256::new())).1.update(&piece);
+        }
+        is_line_start = piece.ends_with(b"\n");
+        piece.clear();
+    }
+    if let Some((start, hasher)) = gap {
+        visit(start, Part::Gap(hasher.chain_update(if is_line_start { "" } else { "\n" }).finalize().into()));
+    }
+    Ok(())
 }
 
 /// Adds to a list that has an end.
@@ -172,9 +298,13 @@ fn place(path: &Path, number: u64) -> String {
 fn named(text: &[u8]) -> Option<Hash> {
     let text = text.strip_suffix(b"\"}")?;
     let (start, digits) = text.split_at_checked(text.len().checked_sub(2 * size_of::<Hash>())?)?;
+    decode(digits).filter(|_| start.ends_with(FIELD))
+}
+
+fn decode(digits: &[u8]) -> Option<Hash> {
     let mut hash = NOTHING;
     hex::decode_to_slice(digits, &mut hash).ok()?;
-    start.ends_with(FIELD).then_some(hash)
+    Some(hash)
 }
 
 fn hash(text: &[u8]) -> Hash {
@@ -185,18 +315,6 @@ fn trimmed(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\n").unwrap_or(line)
 }
 
-/// Hash of the last line of a file that is in a chain.
-fn last_of(path: &Path) -> Option<Hash> {
-    let mut last = None;
-    let look = |line: &[u8]| {
-        let text = trimmed(line);
-        last = named(text).map(|_| hash(text)).or(last);
-    };
-    // A file that is not there has no line, nor has a device.
-    Tail::open(path, 4 * MAX_LINE as u64).ok()?.each_line(look).ok()?;
-    last
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,7 +322,10 @@ mod tests {
     /// Lines as the writers after each other leave them.
     fn write(path: &Path, lines: &[u8]) {
         let mut text = fs::read(path).unwrap_or_default();
-        Chain::after(path).link(lines, &mut text);
+        if text.last().is_some_and(|last| *last != b'\n') {
+            text.push(b'\n');
+        }
+        Chain::resume(path, &mut text).link(lines, &mut text);
         fs::write(path, text).expect("written");
     }
 
@@ -226,12 +347,12 @@ mod tests {
         assert_eq!(super::renamed(&path).as_ref(), Some(&renamed));
         write(&path, b"{\"a\":4}\n");
         let found = verified(&[&renamed, &path]);
-        assert_eq!((found.lines, found.begins.len(), found.unchained), (4, 0, 0), "{found:?}");
+        assert_eq!(found.lines, 4, "{found:?}");
         assert!(found.faults.is_empty(), "{found:?}");
         let alone = verified(&[&path]);
         assert!(alone.lines == 1 && alone.begins_inside && !found.begins_inside, "older files may be gone");
-        let begins = verified(&[&path, &renamed]).begins;
-        assert_eq!(begins, [format!("{}:1", renamed.display())], "in the wrong order");
+        let faults = verified(&[&path, &renamed]).faults;
+        assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
         let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).expect("a log")).expect("JSON");
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
     }
@@ -257,33 +378,66 @@ mod tests {
         assert_eq!(with(&[lines[0], &changed, lines[2], lines[3]]), before(2));
         assert_eq!(with(&[lines[0], lines[1], lines[3]]), before(2));
         assert_eq!(with(&[lines[0], lines[1], lines[1], lines[2], lines[3]]), before(2));
-        assert_eq!(
-            with(&[lines[0], lines[1], "{\"a\":3}"]),
-            third("does not say which line it follows on: an earlier release wrote it, or somebody else")
-        );
-        assert_eq!(with(&[lines[0], "{\"a", lines[2]]), before(1), "it hides behind half a line");
+        assert!(with(&[lines[0], lines[1], "{\"a\":3}"]).concat().contains(":3 is not covered"));
+    }
+
+    fn tear(path: &Path, bytes: &[u8]) {
+        fs::write(path, [&fs::read(path).unwrap_or_default(), bytes].concat()).expect("written");
     }
 
     #[test]
-    fn half_lines_and_lines_of_earlier_releases_are_no_faults() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("audit.jsonl");
-        fs::write(&path, "{\"a\":1}\n{\"a\":2}\n").expect("written");
-        write(&path, b"{\"a\":3}\n");
-        // Killed while it wrote, twice; the next process ends the line.
-        let mut text = fs::read(&path).expect("a log");
-        text.extend_from_slice(b"{\"a\":\n{\"a\":");
-        fs::write(&path, &text).expect("written");
-        let mut chain = Chain::after(&path);
-        text.push(b'\n');
-        chain.link(b"{\"a\":4}\n", &mut text);
-        fs::write(&path, &text).expect("written");
+    fn rejects_uncovered_bytes_anywhere() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("audit.jsonl");
+        write(&path, b"{\"a\":1}\n{\"a\":2}\n");
+        let text = fs::read_to_string(&path).expect("a log");
+        let lines: Vec<&str> = text.lines().collect();
+        let padding = " ".repeat(MAX_LINE);
+        let (before, after) = (format!("{padding}{}", lines[1]), format!("{}{padding}", lines[1]));
+        for extra in ["", "{\"a\":", "{\"a\":9}", &format!("{} ", lines[0]), &before, &after, "\u{1f}\u{8b}"] {
+            for at in 0..=lines.len() {
+                let changed = [&lines[..at], &[extra], &lines[at..]].concat();
+                fs::write(&path, changed.join("\n") + "\n").expect("written");
+                let faults = verified(&[&path]).faults.concat();
+                assert!(faults.contains(&format!(":{} is not covered", at + 1)), "{extra:.20} at {at}: {faults}");
+            }
+        }
+    }
+
+    #[test]
+    fn restart_covers_torn_lines() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("audit.jsonl");
+        // Records from before the chain existed, two crashes in a row, and the zeros that a power failure leaves.
+        for gap in [&b"{\"a\":0}\n"[..], b"{\"a\":\n{\"kind\":\"to", &vec![0; 5 * MAX_LINE]] {
+            tear(&path, gap);
+            assert!(!verified(&[&path]).faults.is_empty());
+            write(&path, b"{\"a\":1}\n");
+            assert_eq!(verified(&[&path]).faults, [""; 0]);
+        }
         let found = verified(&[&path]);
-        assert_eq!((found.unchained, found.cut.len(), found.lines), (2, 2, 2), "{found:?}");
-        assert!(found.faults.is_empty(), "{found:?}");
-        let known = verify(&[path], Some(&found.last.to_uppercase())).expect("readable");
+        assert_eq!((found.torn.len(), found.lines), (3, 6), "{found:?}");
+        let known = verify(std::slice::from_ref(&path), Some(&found.last.to_uppercase())).expect("readable");
         assert!(known.has_known && !found.has_known);
-        fs::write(folder.path().join("packed"), [0x1f, 0x8b, 8, 0, b'\n', 7]).expect("written");
-        assert!(verify(&[folder.path().join("packed")], None).is_err(), "it must not pass for a log without faults");
+
+        let text = fs::read_to_string(&path).expect("a log");
+        for (old, new) in [("{\"a\":0}", "{\"a\":9}"), ("{\"a\":\n{\"kind\":\"to\n", "")] {
+            fs::write(&path, text.replace(old, new)).expect("written");
+            assert!(!verified(&[&path]).faults.is_empty(), "{old} became {new}");
+        }
+    }
+
+    #[test]
+    fn restart_covers_torn_lines_across_rotation() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, rotated) = (dir.path().join("audit.jsonl"), dir.path().join("audit.jsonl.1"));
+        write(&rotated, b"{\"a\":1}\n");
+        tear(&rotated, b"{\"a\":2");
+        tear(&path, b"{\"kind");
+        write(&path, b"{\"a\":3}\n");
+        for (files, torn) in [(&[&*rotated, &*path][..], 2), (&[&*path], 1)] {
+            let found = verified(files);
+            assert!(found.faults.is_empty() && found.torn.len() == torn, "{found:?}");
+        }
     }
 }

@@ -47,8 +47,9 @@ impl Output {
     }
 
     /// From now on each line says which one it follows on.
-    pub(super) fn chained(self) -> Self {
-        Self { chain: Some(Chain::after(&self.path)), ..self }
+    pub(super) fn chained(mut self) -> Self {
+        self.chain = Some(Chain::resume(&self.path, &mut self.held));
+        self
     }
 
     pub(super) fn health(&self) -> &Arc<Health> {
@@ -102,12 +103,14 @@ impl Output {
             return Ok(());
         }
         self.file = open(&self.path)?;
-        if self.begun > 0 && self.held.get(self.begun) == Some(&b'\n') {
+        if self.held.get(self.begun) == Some(&b'\n') {
             // The old file has all of the line but its end.
             self.took(1);
         }
         // A line that only began in the old file has to be whole in this one.
-        self.begun = 0;
+        if let (written @ 1.., Some(chain)) = (std::mem::take(&mut self.begun), &mut self.chain) {
+            chain.cover_partial_write(written, &mut self.held);
+        }
         tracing::info!(file = %self.path.display(), "the log was moved or removed: it goes on in a new file");
         self.end_line()
     }
@@ -289,6 +292,25 @@ mod tests {
         fs::remove_file(&path).expect("moved away");
         assert_eq!(output.write(), None);
         assert_eq!(fs::read(&path).expect("a log"), b"{4}\n", "the old file has the other one");
+    }
+
+    #[test]
+    fn chain_survives_rotation_on_a_full_disk() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = ["audit.3", "audit.2", "audit.1", "audit"].map(|name| dir.path().join(name));
+        fs::write(&files[3], b"{\"a\":").expect("a torn line");
+        let mut output = Output::open(&files[3], &Arc::default()).expect("opened").chained();
+        output.hold(b"{\"a\":1}\n{\"a\":2}\n");
+        // The disk takes nothing, then part of a line, then whole lines and part of the next one.
+        for (rotated, written) in files.iter().zip([0, 5, 400]) {
+            output.file.write_all(&output.held[..written]).expect("written");
+            output.took(written);
+            fs::rename(&files[3], rotated).expect("rotated");
+            output.follow().expect("reopened");
+        }
+        assert_eq!(output.write(), None);
+        let found = crate::audit::verify(&files, None).expect("readable");
+        assert!(found.faults.is_empty() && (found.torn.len(), found.lines) == (3, 5), "{found:?}");
     }
 
     #[test]

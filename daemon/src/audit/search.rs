@@ -129,7 +129,7 @@ impl Tail {
 }
 
 /// Reads a line into `line`; one that is too long is skipped and comes out empty. False at the end.
-pub(super) fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
+fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     let got = reader.by_ref().take(MAX_LINE as u64).read_until(b'\n', line)?;
     if got == MAX_LINE && line.last() != Some(&b'\n') {

@@ -10,7 +10,7 @@ use nova_daemon::terminal::{self, CliError};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Look whether each line follows on the one before it: nobody has changed, removed or added one since; exit code 1 otherwise
+    /// Check that the hash chain covers every byte of the log; exit code 1 otherwise
     Verify(Verify),
 }
 
@@ -53,7 +53,7 @@ fn as_json(found: &Verified) -> Result<String, CliError> {
 }
 
 fn for_people(found: &Verified, is_missing: bool) -> String {
-    let Verified { lines, unchained, cut, begins, begins_inside, faults, last, .. } = found;
+    let Verified { lines, torn, begins_inside, faults, last, .. } = found;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
     if is_missing {
         text += "no line has the known hash: the log was cut, written anew, or an older file is missing here\n";
@@ -61,20 +61,9 @@ fn for_people(found: &Verified, is_missing: bool) -> String {
     if *begins_inside {
         text += "the first line follows on one that is in none of these files\n";
     }
-    if !begins.is_empty() {
-        text += &format!("the chain begins anew at {}: later hashes vouch for nothing before\n", begins.join(", "));
-    }
-    if *unchained > 0 {
-        text += &format!(
-            "nothing vouches for the first {unchained} lines: an earlier release wrote them, or somebody else\n"
-        );
-    }
-    if !cut.is_empty() {
-        text +=
-            &format!("not whole, as after a kill or on a full disk, so nothing vouches for it: {}\n", cut.join(", "));
-    }
+    text.extend(torn.iter().map(|place| format!("{place} was torn by a crash or a full disk; the chain covers it\n")));
     if faults.is_empty() {
         return text + &format!("{lines} lines follow on each other; the last has the hash\n{last}\n");
     }
-    text + "the log was changed: compare these places with a copy that was kept elsewhere\n"
+    text + "verification failed: compare these places with a copy that was kept elsewhere\n"
 }

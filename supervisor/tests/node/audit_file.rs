@@ -152,6 +152,13 @@ fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
     let (code, said) = verify();
     assert!(code == Some(0) && said.contains("lines follow on each other"), "{said}");
     let text = fs::read_to_string(&log).expect("a log");
+    fs::write(&log, text.clone() + "{\"kind\":").expect("a torn line");
+    let (code, said) = verify();
+    assert!(code == Some(1) && said.contains("is not covered"), "{said}");
+    node.restart();
+    until("the restart covers the torn line", || verify().0 == Some(0));
+    node.terminate();
+    node.wait_exit();
     fs::write(&log, text.replacen("/admin", "/other", 1)).expect("written");
     let (code, said) = verify();
     assert!(code == Some(1) && said.contains("does not follow on"), "{said}");
