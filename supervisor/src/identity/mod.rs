@@ -10,7 +10,9 @@
 //! only). Each follows its own input and pushes new SVIDs to those who follow them. Private keys live in this process alone: they
 //! are never logged, never written and never sent to a guest.
 
+mod authority;
 mod certificate;
+mod constraints;
 mod crl;
 mod dev_ca;
 mod disk;
@@ -36,7 +38,7 @@ pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, Issued};
 pub(crate) use self::disk::read_secret;
 pub use self::error::IdentityError;
 pub use self::leaf::{LeafError, Names, common_name, not_after};
-pub use self::peer::{PeerIdentity, Usage, identify, identify_again, verify_host};
+pub use self::peer::{HostRoots, PeerIdentity, Usage, identify, identify_again, verify_host};
 pub use self::pod_ca::{Ending, PodCa, PodCaCell, PodCas, PodLeaf, Told};
 pub use self::refusal::IdentifyError;
 pub use self::source::{

@@ -1,101 +1,248 @@
-//! The way from a peer's certificate to a root, among whatever else the peer has sent.
+//! Certification path building and validation (RFC 5280, Section 6).
 //!
-//! The library that checks chains goes by names and tries every order. Sixteen CAs of one name, which anybody can make, would keep it
-//! busy for seconds. So it gets only those whose key has signed what stands below them, nearest first, and is stopped after some steps.
+//! The search starts at a trusted root and moves down, so a key verifies signatures only after a trusted key has signed
+//! it. Names and key identifiers select the candidates. Anybody can copy those, so the search also gives up after a few
+//! bad signatures.
 //!
-//! Of all that is wrong it reports what it ranks highest, which may be the end of a certificate that has nothing to do with the peer.
-//! So what is refused on a way that does lead to a root is kept apart, and counts more.
+//! webpki parses every certificate and checks the leaf against its issuer. Its own path builder is not used: it starts
+//! at the leaf, tries every order of CAs that share a name, ignores most constraints of a root, and rejects every SVID
+//! below a URI name constraint.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, VerifiedPath};
+use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert, spki_for_anchor};
+use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
+use super::authority::Authority;
+use super::crl::Crls;
+use super::leaf::parse_certificate;
 use super::signature::is_signed_by;
+use super::subject;
 
-/// Steps for one peer, whatever it sends and however many roots there are: a signature that tells CAs of one name apart is one, and so is
-/// each certificate on a way. Most chains take two or three; with sixteen CAs that are all called like the root it may be 33.
-const MAX_STEPS: usize = 40;
+/// Signature checks for one peer. A chain needs one per certificate, and more if some are expired or cross-signed.
+const MAX_SIGNATURES: usize = 16;
+/// Failed checks for one peer. A valid chain causes some only if CAs share a name and it has no key identifiers.
+const MAX_BAD_SIGNATURES: usize = 6;
 
-/// What a peer has sent.
-pub(super) struct Presented<'a> {
-    /// Its own certificate, and what may stand above it, nearest first.
-    certificates: Vec<EndEntityCert<'a>>,
-    /// The latter once more, as the library takes them.
-    above: Vec<CertificateDer<'a>>,
-    /// What is wrong with one that cannot be read: it may be the one that is missing.
-    unreadable: Option<webpki::Error>,
-    /// How many steps are left.
-    steps: Cell<usize>,
+/// A trusted root.
+#[derive(Clone, Copy)]
+pub(super) struct Root<'a> {
+    pub(super) anchor: &'a TrustAnchor<'static>,
+    /// Absent for the roots of the web PKI.
+    pub(super) certificate: Option<&'a CertificateDer<'static>>,
 }
 
-impl<'a> Presented<'a> {
-    /// Puts into order what may lead to a root. Fails when `leaf` cannot be read.
-    pub(super) fn new(leaf: &'a CertificateDer<'a>, others: &'a [CertificateDer<'a>]) -> Result<Self, webpki::Error> {
-        let steps = Cell::new(MAX_STEPS);
-        let mut certificates = vec![EndEntityCert::try_from(leaf)?];
-        let (mut rest, mut unreadable) = (Vec::new(), None);
+/// When a chain must have been valid, and the current time, which applies to revocation lists.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    pub(super) accepted: UnixTime,
+    pub(super) now: UnixTime,
+}
+
+/// The result of validating a path.
+pub(super) struct Verified {
+    /// Whether the name constraints on the path permit the leaf's common name.
+    pub(super) permits_common_name: bool,
+}
+
+/// The certificates that a peer has presented, and the budget for verifying them.
+pub(super) struct Chain<'a> {
+    /// The leaf, then the certificates that are linked to it by name, nearest first.
+    certificates: Vec<Presented<'a>>,
+    /// The error of a certificate that could not be parsed: it may be the missing link.
+    unreadable: Option<Error>,
+    usage: KeyUsage,
+    moment: Moment,
+    crls: &'a Crls,
+    signatures: Cell<usize>,
+    bad_signatures: Cell<usize>,
+}
+
+struct Presented<'a> {
+    certificate: EndEntityCert<'a>,
+    fields: X509Certificate<'a>,
+    anchor: TrustAnchor<'a>,
+}
+
+/// A CA whose certificate is trusted or has a verified signature, and the path above it.
+struct Issuer<'a> {
+    anchor: &'a TrustAnchor<'a>,
+    fields: Option<&'a X509Certificate<'a>>,
+    parent: Option<(&'a Issuer<'a>, &'a Authority<'a>)>,
+}
+
+impl<'a> Chain<'a> {
+    /// Parses and orders the certificates without checking a signature. Fails if `leaf` is malformed.
+    pub(super) fn new(
+        leaf: &'a CertificateDer<'a>,
+        others: &'a [CertificateDer<'a>],
+        usage: KeyUsage,
+        moment: Moment,
+        crls: &'a Crls,
+    ) -> Result<Self, Error> {
+        let mut certificates = vec![Presented::parse(leaf)?];
+        let (mut rest, mut unreadable) = (Vec::<Presented<'_>>::new(), None);
         for der in others {
-            match EndEntityCert::try_from(der) {
-                Ok(certificate) => rest.push(certificate),
+            match Presented::parse(der) {
+                Ok(new) if rest.iter().any(|known| known.signed_part() == new.signed_part()) => {}
+                Ok(new) => rest.push(new),
                 Err(error) => unreadable = Some(error),
             }
         }
         let mut at = 0;
-        while let Some(below) = certificates.get(at) {
-            let has_name = |one: &EndEntityCert<'_>| one.subject() == below.issuer();
-            // The full check asks for the signature anyway, so one alone needs no proof here.
-            let is_alone = rest.iter().filter(|one| has_name(one)).count() == 1;
-            let has_signed = |one: &EndEntityCert<'_>| {
-                is_alone || (take(&steps) && is_signed_by(&below.der(), &one.subject_public_key_info()))
-            };
-            let (above, others): (Vec<_>, Vec<_>) = rest.into_iter().partition(|one| has_name(one) && has_signed(one));
-            certificates.extend(above);
-            (rest, at) = (others, at + 1);
+        while let Some(child) = certificates.get(at) {
+            let is_parent = |other: &mut Presented<'_>| other.certificate.subject() == child.certificate.issuer();
+            let parents: Vec<_> = rest.extract_if(.., is_parent).collect();
+            certificates.extend(parents);
+            at += 1;
         }
-        let above = certificates.iter().skip(1).map(|one| one.der()).collect();
-        Ok(Self { certificates, above, unreadable, steps })
+        let (signatures, bad_signatures) = Default::default();
+        Ok(Self { certificates, unreadable, usage, moment, crls, signatures, bad_signatures })
     }
 
-    /// Looks for a way to one of `anchors` on which `accept` finds nothing wrong.
-    pub(super) fn verify<'b>(
+    /// Finds a valid path from one of `roots` to the leaf. All calls share one budget.
+    pub(super) fn verify<'r>(&self, roots: impl Iterator<Item = Root<'r>>) -> Result<Verified, Error> {
+        let mut error = self.unreadable.clone().unwrap_or(Error::UnknownIssuer);
+        let is_named =
+            |root: &Root<'_>| self.certificates.iter().any(|one| *one.certificate.issuer() == *root.anchor.subject);
+        for Root { anchor, certificate } in roots.filter(is_named) {
+            let fields = certificate.map(parse_certificate).transpose().map_err(|_| Error::BadDer)?;
+            match self.descend(&Issuer { anchor, fields: fields.as_ref(), parent: None }) {
+                Ok(verified) => return Ok(verified),
+                Err(other) => error = most_specific(error, other),
+            }
+        }
+        Err(error)
+    }
+
+    /// Tries each certificate that `issuer` may have signed, the leaf first.
+    fn descend(&self, issuer: &Issuer<'_>) -> Result<Verified, Error> {
+        // The root of a connected peer may have expired or been renewed since the handshake.
+        let times = [self.moment.accepted, self.moment.now];
+        let times = if issuer.parent.is_none() { &times[..] } else { &times[..1] };
+        let mut error = Error::UnknownIssuer;
+        for (at, child) in self.certificates.iter().enumerate() {
+            let is_leaf = at == 0;
+            if !issuer.may_have_signed(child) || (!is_leaf && issuer.has_on_path(child)) {
+                continue;
+            }
+            let outcome = match self.check_signature(issuer, child, is_leaf) {
+                // Checked after a signature, so that a stranger is not blamed for the expiry of one of our roots.
+                Ok(()) => match Authority::new(issuer.anchor, issuer.fields, self.usage, times) {
+                    Ok(authority) => self.follow(issuer, &authority, child, is_leaf),
+                    Err(other) => return Err(most_specific(error, other)),
+                },
+                Err(other) => Err(other),
+            };
+            match outcome {
+                Ok(verified) => return Ok(verified),
+                Err(other) => error = most_specific(error, other),
+            }
+        }
+        Err(error)
+    }
+
+    /// Checks the signature of `child` and, for the leaf, also its validity period and purpose.
+    fn check_signature(&self, issuer: &Issuer<'_>, child: &Presented<'_>, is_leaf: bool) -> Result<(), Error> {
+        if self.signatures.get() >= MAX_SIGNATURES || self.bad_signatures.get() >= MAX_BAD_SIGNATURES {
+            return Err(Error::UnknownIssuer);
+        }
+        self.signatures.update(|count| count + 1);
+        let checked = if is_leaf {
+            let anchors = [TrustAnchor { name_constraints: None, ..issuer.anchor.clone() }];
+            let (leaf, time) = (&child.certificate, self.moment.accepted);
+            leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], time, self.usage, None, None).map(drop)
+        } else if is_signed_by(&child.certificate.der(), &spki_for_anchor(issuer.anchor)) {
+            Ok(())
+        } else {
+            Err(Error::UnknownIssuer)
+        };
+        checked.inspect_err(|_| self.bad_signatures.update(|count| count + 1))
+    }
+
+    /// Applies the limits of every CA on the path to `child`, which `issuer` has signed, and continues below it.
+    fn follow(
         &self,
-        anchors: impl Iterator<Item = &'b TrustAnchor<'static>>,
-        usage: KeyUsage,
-        time: UnixTime,
-        accept: impl Fn(&VerifiedPath<'_>) -> Result<(), webpki::Error>,
-    ) -> Result<(), webpki::Error> {
-        // One of hundreds, as a rule: only those are copied.
-        let is_named = |anchor: &&TrustAnchor<'_>| self.certificates.iter().any(|one| *one.issuer() == *anchor.subject);
-        let named: Vec<TrustAnchor<'_>> = anchors.filter(is_named).cloned().collect();
-        let leaf = self.certificates.first().filter(|_| !named.is_empty());
-        let leaf = leaf.ok_or_else(|| self.unreadable.clone().unwrap_or(webpki::Error::UnknownIssuer))?;
-        let refused = OnceCell::new();
-        let accept = |path: &VerifiedPath<'_>| accept(path).inspect_err(|error| drop(refused.set(error.clone())));
-        let usage = Counted { usage, steps: &self.steps };
-        let algorithms = webpki::ALL_VERIFICATION_ALGS;
-        let found = leaf.verify_for_usage(algorithms, &named, &self.above, time, usage, None, Some(&accept));
-        found.map(|_path| ()).map_err(|error| refused.into_inner().unwrap_or(error))
+        issuer: &Issuer<'_>,
+        authority: &Authority<'_>,
+        child: &Presented<'_>,
+        is_leaf: bool,
+    ) -> Result<Verified, Error> {
+        let signer = authority.signs_crls.then(|| spki_for_anchor(issuer.anchor));
+        let now = UNIX_EPOCH + Duration::from_secs(self.moment.now.as_secs());
+        self.crls.check(&child.certificate, signer.as_ref(), now)?;
+        let parent = Some((issuer, authority));
+        let path = || std::iter::successors(parent, |(issuer, _)| issuer.parent);
+        // A self-issued intermediate only changes the key of its CA (RFC 5280, Sections 6.1.3 and 6.1.4).
+        if is_leaf || !is_self_issued(&child.fields) {
+            let mut intermediates = u32::from(!is_leaf);
+            for (issuer, authority) in path() {
+                authority.constraints.check(&child.fields)?;
+                if authority.path_length.is_some_and(|max| intermediates > max) {
+                    return Err(Error::PathLenConstraintViolated);
+                }
+                intermediates += u32::from(!issuer.fields.is_some_and(is_self_issued));
+            }
+        }
+        if !is_leaf {
+            return self.descend(&Issuer { anchor: &child.anchor, fields: Some(&child.fields), parent });
+        }
+        let permits = |name: String| path().all(|(_, authority)| authority.constraints.permits_common_name(&name));
+        Ok(Verified { permits_common_name: subject::common_name(child.fields.subject()).is_none_or(permits) })
     }
 }
 
-/// The usage that each certificate on a way is asked for: the one place where the library's search can be counted and stopped.
-struct Counted<'a> {
-    usage: KeyUsage,
-    steps: &'a Cell<usize>,
-}
+impl<'a> Presented<'a> {
+    fn parse(der: &'a CertificateDer<'a>) -> Result<Self, Error> {
+        Ok(Self {
+            certificate: EndEntityCert::try_from(der)?,
+            fields: parse_certificate(der).map_err(|_| Error::BadDer)?,
+            anchor: anchor_from_trusted_cert(der)?,
+        })
+    }
 
-impl ExtendedKeyUsageValidator for Counted<'_> {
-    fn validate(&self, purposes: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
-        // This error, unlike others, ends the whole search.
-        let stop = webpki::Error::MaximumPathBuildCallsExceeded;
-        if take(self.steps) { self.usage.validate(purposes) } else { Err(stop) }
+    fn signed_part(&self) -> &[u8] {
+        self.fields.tbs_certificate.as_ref()
     }
 }
 
-/// Takes a step, if one is left.
-fn take(steps: &Cell<usize>) -> bool {
-    let left = steps.get();
-    steps.set(left.saturating_sub(1));
-    left > 0
+impl Issuer<'_> {
+    /// Compares the names, and the key identifiers if both certificates have one.
+    fn may_have_signed(&self, child: &Presented<'_>) -> bool {
+        let own = self.fields.iter().flat_map(|fields| fields.extensions()).find_map(|extension| {
+            let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() else { return None };
+            Some(id.0)
+        });
+        let wanted = child.fields.extensions().iter().find_map(|extension| {
+            let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() else { return None };
+            Some(id.key_identifier.as_ref()?.0)
+        });
+        *child.certificate.issuer() == *self.anchor.subject && own.zip(wanted).is_none_or(|(own, wanted)| own == wanted)
+    }
+
+    /// Detects a loop (RFC 4158, Section 5.2).
+    fn has_on_path(&self, child: &Presented<'_>) -> bool {
+        std::iter::successors(Some(self), |issuer| Some(issuer.parent?.0)).any(|Issuer { anchor, .. }| {
+            anchor.subject == child.anchor.subject
+                && anchor.subject_public_key_info == child.anchor.subject_public_key_info
+        })
+    }
+}
+
+/// Picks the error that says more about the peer, so that extra certificates cannot hide a revocation.
+pub(super) fn most_specific(first: Error, second: Error) -> Error {
+    let rank = |error: &Error| match error {
+        Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => 0,
+        Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => 1,
+        Error::CertExpired { .. } | Error::CertNotValidYet { .. } => 2,
+        Error::CertRevoked => 4,
+        _ => 3,
+    };
+    if rank(&second) > rank(&first) { second } else { first }
+}
+
+fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
 }

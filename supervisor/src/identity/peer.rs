@@ -9,17 +9,16 @@
 //! ```
 //! So a partner's CA that signs one of our IDs is refused, whatever the policy says about that partner.
 
-use std::cell::Cell;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use nova_proto::ids::SpiffeId;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
-use webpki::{KeyUsage, VerifiedPath};
+use webpki::KeyUsage;
 
 use super::crl::Crls;
-use super::leaf::{Leaf, LeafError, Names, parse_certificate};
-use super::path::Presented;
+use super::leaf::{Leaf, LeafError, Names};
+use super::path::{Chain, Moment, Root, Verified, most_specific};
 use super::refusal::{IdentifyError, MAX_INTERMEDIATES};
 use super::trust::{RootSet, TrustBundles};
 
@@ -97,13 +96,6 @@ pub fn identify_again(
     identify_at(leaf, intermediates, bundles, usage, Moment { accepted: peer.accepted, now })
 }
 
-/// When a chain must have been valid, and as of when its revocation lists are looked at.
-#[derive(Clone, Copy)]
-struct Moment {
-    accepted: UnixTime,
-    now: UnixTime,
-}
-
 fn identify_at(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -111,12 +103,19 @@ fn identify_at(
     usage: Usage,
     moment: Moment,
 ) -> Result<PeerIdentity, IdentifyError> {
-    let facts = Leaf::parse(leaf)?;
-    let chain = Chain { presented: present(leaf, intermediates)?, usage, moment, crls: bundles.crls() };
-    let ca = match &facts.spiffe_id {
+    let mut facts = Leaf::parse(leaf)?;
+    let chain = present(leaf, intermediates, usage, moment, bundles.crls())?;
+    let (ca, verified) = match &facts.spiffe_id {
         Some(id) => vouched_for(&chain, bundles, id)?,
-        None => Some(named(&chain, bundles, &facts.names)?),
+        None => named(&chain, bundles, &facts.names).map(|(ca, verified)| (Some(ca), verified))?,
     };
+    // CAs put any text into a common name, so one outside their constraints is ignored if the leaf has another name.
+    if !verified.permits_common_name {
+        (facts.names.cn, facts.names.subject) = (None, None);
+        if facts.spiffe_id.is_none() && facts.names.dns.is_empty() {
+            return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
+        }
+    }
     // A federated domain vouches for its IDs alone, also where an external CA has the same name and rules for other names.
     let is_federated = facts.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
     let looked_at = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
@@ -143,23 +142,38 @@ pub(super) fn verify_against(
 ) -> Result<(), IdentifyError> {
     let (leaf, intermediates) = split(certificates)?;
     let moment = Moment { accepted: now, now };
-    let chain = Chain { presented: present(leaf, intermediates)?, usage, moment, crls: &Crls::default() };
-    chain.verify(&[("", roots)]).map(|_ca| ()).map_err(|error| explain(error, id.as_str()))
+    let crls = Crls::default();
+    let chain = present(leaf, intermediates, usage, moment, &crls)?;
+    chain.verify(roots.roots()).map(drop).map_err(|error| explain(error, id.as_str()))
 }
 
-/// Whether one of `anchors` vouches for the chain of a host outside. Whether the host is the right one is not looked at.
+/// The roots that may vouch for an external host.
+#[derive(Debug, Clone, Copy)]
+pub enum HostRoots<'a> {
+    /// The roots of the web PKI.
+    Web(&'a [TrustAnchor<'static>]),
+    /// The CAs that a rule or the configuration names.
+    Custom(&'a RootSet),
+}
+
+/// Verifies the chain of an external host. The caller checks the host name.
 ///
 /// # Errors
-/// When none does, or the chain is not valid now.
+/// When none of `roots` vouches for the chain, or it is not valid now.
 pub fn verify_host(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
-    anchors: &[TrustAnchor<'static>],
+    roots: HostRoots<'_>,
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
-    let presented = Presented::new(leaf, intermediates).map_err(IdentifyError::Chain)?;
-    let verified = presented.verify(anchors.iter(), KeyUsage::server_auth(), now, |_path| Ok(()));
-    verified.map_err(|error| explain(error, "this host"))
+    let (moment, crls) = (Moment { accepted: now, now }, Crls::default());
+    let chain =
+        Chain::new(leaf, intermediates, KeyUsage::server_auth(), moment, &crls).map_err(IdentifyError::Chain)?;
+    let verified = match roots {
+        HostRoots::Web(anchors) => chain.verify(anchors.iter().map(|anchor| Root { anchor, certificate: None })),
+        HostRoots::Custom(set) => chain.verify(set.roots()),
+    };
+    verified.map(drop).map_err(|error| explain(error, "this host"))
 }
 
 fn split<'a>(chain: &'a [CertificateDer<'a>]) -> Result<(&'a CertificateDer<'a>, &'a [CertificateDer<'a>]), LeafError> {
@@ -169,76 +183,34 @@ fn split<'a>(chain: &'a [CertificateDer<'a>]) -> Result<(&'a CertificateDer<'a>,
 fn present<'a>(
     leaf: &'a CertificateDer<'a>,
     intermediates: &'a [CertificateDer<'a>],
-) -> Result<Presented<'a>, IdentifyError> {
-    if intermediates.len() > MAX_INTERMEDIATES {
-        return Err(IdentifyError::TooManyIntermediates(intermediates.len()));
-    }
-    Presented::new(leaf, intermediates).map_err(IdentifyError::Chain)
-}
-
-struct Chain<'a> {
-    presented: Presented<'a>,
     usage: Usage,
     moment: Moment,
     crls: &'a Crls,
-}
-
-impl Chain<'_> {
-    /// The first of `cas` that vouches for the chain, by its name. Another one may stand nearer to the peer.
-    fn verify<'b>(&self, cas: &[(&'b str, &'b RootSet)]) -> Result<&'b str, webpki::Error> {
-        let usage = match self.usage {
-            Usage::Client => KeyUsage::client_auth(),
-            Usage::Server => KeyUsage::server_auth(),
-        };
-        let first = Cell::new(cas.len());
-        let accept = |path: &VerifiedPath<'_>| {
-            let ca = cas.iter().enumerate().find(|(_, (_, roots))| roots.has(path.anchor()));
-            let (at, &(_, roots)) = ca.ok_or(webpki::Error::UnknownIssuer)?;
-            self.check(path, roots)?;
-            first.set(at.min(first.get()));
-            // With an error the search goes on, to those that stand before this one.
-            if at == 0 { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
-        };
-        let anchors = cas.iter().flat_map(|(_, roots)| roots.anchors());
-        let searched = self.presented.verify(anchors, usage, self.moment.accepted, accept);
-        match cas.get(first.get()) {
-            Some(&(name, _)) => Ok(name),
-            None => Err(searched.err().unwrap_or(webpki::Error::UnknownIssuer)),
-        }
+) -> Result<Chain<'a>, IdentifyError> {
+    if intermediates.len() > MAX_INTERMEDIATES {
+        return Err(IdentifyError::TooManyIntermediates(intermediates.len()));
     }
-
-    /// What the library does not check: the validity of the root itself, keyCertSign of the CAs between, and revocation lists, each by the
-    /// key that has signed the certificate in question.
-    fn check(&self, path: &VerifiedPath<'_>, roots: &RootSet) -> Result<(), webpki::Error> {
-        let Moment { accepted, now } = self.moment;
-        // Since the peer came its root may have ended, or been renewed.
-        let check = |time| roots.check_validity(path.anchor(), time);
-        check(now).or_else(|_| check(accepted))?;
-        let now = UNIX_EPOCH + Duration::from_secs(now.as_secs());
-        let mut signer = Some(webpki::spki_for_anchor(path.anchor()));
-        for between in path.intermediate_certificates().rev() {
-            self.crls.check(between, signer.as_ref(), now)?;
-            let der = between.der();
-            let certificate = parse_certificate(&der).map_err(|_| webpki::Error::BadDer)?;
-            let usage = certificate.key_usage().map_err(|_| webpki::Error::BadDer)?.map(|usage| *usage.value);
-            if usage.is_some_and(|usage| !usage.key_cert_sign()) {
-                return Err(webpki::Error::EndEntityUsedAsCa);
-            }
-            signer = usage.is_none_or(|usage| usage.crl_sign()).then(|| between.subject_public_key_info());
-        }
-        self.crls.check(path.end_entity(), signer.as_ref(), now)
-    }
+    let usage = match usage {
+        Usage::Client => KeyUsage::client_auth(),
+        Usage::Server => KeyUsage::server_auth(),
+    };
+    Chain::new(leaf, intermediates, usage, moment, crls).map_err(IdentifyError::Chain)
 }
 
 /// The CA that vouches for an ID: that of its own domain if we know one, else any external one.
-fn vouched_for(chain: &Chain<'_>, bundles: &TrustBundles, id: &SpiffeId) -> Result<Option<String>, IdentifyError> {
+fn vouched_for(
+    chain: &Chain<'_>,
+    bundles: &TrustBundles,
+    id: &SpiffeId,
+) -> Result<(Option<String>, Verified), IdentifyError> {
     if id.trust_domain() == bundles.trust_domain().as_str() {
-        return verify_domain(chain, bundles, bundles.own(), id).map(|()| None);
+        return Ok((None, verify_domain(chain, bundles, bundles.own(), id)?));
     }
-    match bundles.federated(id.trust_domain()) {
-        Some(domain) => verify_domain(chain, bundles, &domain.roots, id).map(|()| Some(domain.name.clone())),
-        None => verify_external(chain, bundles.external(), id.as_str()).map(Some),
-    }
+    let (ca, verified) = match bundles.federated(id.trust_domain()) {
+        Some(domain) => (domain.name.clone(), verify_domain(chain, bundles, &domain.roots, id)?),
+        None => verify_external(chain, bundles.external(), id.as_str())?,
+    };
+    Ok((Some(ca), verified))
 }
 
 fn verify_domain(
@@ -246,17 +218,16 @@ fn verify_domain(
     bundles: &TrustBundles,
     roots: &RootSet,
     id: &SpiffeId,
-) -> Result<(), IdentifyError> {
-    let Err(error) = chain.verify(&[("", roots)]) else { return Ok(()) };
-    // The chain is refused in any case. This only finds the better error.
-    Err(match verify_external(chain, bundles.external(), id.as_str()) {
-        Ok(ca) => IdentifyError::OwnDomainFromForeignCa { ca, spiffe_id: id.clone() },
+) -> Result<Verified, IdentifyError> {
+    // The chain is refused in any case. The second search only finds the better error.
+    chain.verify(roots.roots()).map_err(|error| match verify_external(chain, bundles.external(), id.as_str()) {
+        Ok((ca, _)) => IdentifyError::OwnDomainFromForeignCa { ca, spiffe_id: id.clone() },
         Err(_) => explain(error, id.as_str()),
     })
 }
 
 /// The CA that vouches for a certificate without a SPIFFE ID. It must be one whose peers some rule names otherwise.
-fn named(chain: &Chain<'_>, bundles: &TrustBundles, names: &Names) -> Result<String, IdentifyError> {
+fn named(chain: &Chain<'_>, bundles: &TrustBundles, names: &Names) -> Result<(String, Verified), IdentifyError> {
     let mut candidates = bundles.external().filter(|(ca, _)| bundles.has_named_peers(ca)).peekable();
     let who = match (names.dns.first(), &names.cn) {
         (Some(dns), _) => dns.to_string(),
@@ -269,13 +240,20 @@ fn named(chain: &Chain<'_>, bundles: &TrustBundles, names: &Names) -> Result<Str
     verify_external(chain, candidates, &who)
 }
 
+/// Returns the first of `cas` that vouches for the chain, even if another one is nearer to the peer.
 fn verify_external<'b>(
     chain: &Chain<'_>,
     cas: impl Iterator<Item = (&'b str, &'b RootSet)>,
     who: &str,
-) -> Result<String, IdentifyError> {
-    let cas: Vec<_> = cas.collect();
-    chain.verify(&cas).map(str::to_owned).map_err(|error| explain(error, who))
+) -> Result<(String, Verified), IdentifyError> {
+    let mut error = webpki::Error::UnknownIssuer;
+    for (name, roots) in cas {
+        match chain.verify(roots.roots()) {
+            Ok(verified) => return Ok((name.to_owned(), verified)),
+            Err(other) => error = most_specific(error, other),
+        }
+    }
+    Err(explain(error, who))
 }
 
 fn explain(error: webpki::Error, who: &str) -> IdentifyError {

@@ -12,6 +12,7 @@ use webpki::anchor_from_trusted_cert;
 use super::crl::Crls;
 use super::disk::{Access, name, read};
 use super::leaf::{parse_certificate, system_time};
+use super::path::Root;
 use super::{IdentityError, pem};
 
 /// A trust domain, without `spiffe://`.
@@ -112,11 +113,10 @@ impl RootSet {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
 
-    /// The anchors whose time includes `now`.
+    /// Returns whether any certificate is valid at `now`.
     #[must_use]
-    pub fn anchors_valid_at(&self, now: UnixTime) -> Vec<TrustAnchor<'static>> {
-        let valid = self.anchors.iter().zip(&self.validity).filter(|(_, time)| contains(**time, now));
-        valid.map(|(anchor, _)| anchor.clone()).collect()
+    pub fn has_valid_root(&self, now: UnixTime) -> bool {
+        self.validity.iter().any(|time| contains(*time, now))
     }
 
     /// When other anchors will be valid than at `now`; never, when nothing begins or ends after it.
@@ -127,28 +127,8 @@ impl RootSet {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(next)))
     }
 
-    pub(super) fn anchors(&self) -> &[TrustAnchor<'static>] {
-        &self.anchors
-    }
-
-    /// Whether `anchor` is one of them.
-    pub(super) fn has(&self, anchor: &TrustAnchor<'_>) -> bool {
-        self.anchors.iter().any(|known| same_key(known, anchor))
-    }
-
-    /// Refuses a path that ends in a root whose time is over. A renewed root has the same name and key, so any valid one counts.
-    pub(super) fn check_validity(&self, anchor: &TrustAnchor<'_>, now: UnixTime) -> Result<(), webpki::Error> {
-        let mut not_after = 0;
-        for (known, time) in self.anchors.iter().zip(&self.validity) {
-            if same_key(known, anchor) {
-                if contains(*time, now) {
-                    return Ok(());
-                }
-                not_after = not_after.max(time.1);
-            }
-        }
-        let not_after = UnixTime::since_unix_epoch(Duration::from_secs(not_after));
-        Err(webpki::Error::CertExpired { time: now, not_after })
+    pub(super) fn roots(&self) -> impl Iterator<Item = Root<'_>> {
+        self.anchors.iter().zip(&self.certificates).map(|(anchor, der)| Root { anchor, certificate: Some(der) })
     }
 }
 

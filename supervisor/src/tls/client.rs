@@ -7,13 +7,13 @@ use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 
 use super::failure::{WrongPeer, other, to_rustls};
 use super::recent::identify_recent;
 use super::web::web_roots;
 use super::{SvidCell, TrustCell, VERSIONS, VERSIONS_WITH_1_2, Versions, alpn_protocols, provider};
-use crate::identity::{RootSet, Usage, verify_host};
+use crate::identity::{HostRoots, RootSet, Usage, verify_host};
 use nova_proto::ids::SpiffeId;
 
 /// The configuration for connections to one workload: the server must be exactly `expected` by our own bundle.
@@ -61,11 +61,11 @@ pub fn client_config_for_external(
     alpn: &[&[u8]],
     versions: Versions,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let store = match roots {
-        ExternalRoots::Web => web_roots(),
-        ExternalRoots::Custom(set) => Arc::new(RootCertStore { roots: set.anchors_valid_at(UnixTime::now()) }),
+    let has_roots = match roots {
+        ExternalRoots::Web => !web_roots().is_empty(),
+        ExternalRoots::Custom(set) => set.has_valid_root(UnixTime::now()),
     };
-    if store.is_empty() {
+    if !has_roots {
         return Err(Error::General("no CA certificate is valid now that vouches for the host".to_owned()));
     }
     let mut config = ClientConfig::builder_with_provider(provider())
@@ -74,7 +74,7 @@ pub fn client_config_for_external(
             Versions::Tls12Too => VERSIONS_WITH_1_2,
         })?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(HostVerifier(store)))
+        .with_custom_certificate_verifier(Arc::new(HostVerifier(roots.clone())))
         .with_no_client_auth();
     config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
@@ -136,7 +136,7 @@ impl ServerCertVerifier for WorkloadVerifier {
 /// Accepts a host outside by its name, as the library's own verifier does. But that one looks for a way to a root until it has tried
 /// everything, and whoever stands between us and the host can send what takes seconds.
 #[derive(Debug)]
-struct HostVerifier(Arc<RootCertStore>);
+struct HostVerifier(ExternalRoots);
 
 impl ServerCertVerifier for HostVerifier {
     fn verify_server_cert(
@@ -147,7 +147,11 @@ impl ServerCertVerifier for HostVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        verify_host(leaf, intermediates, &self.0.roots, now).map_err(to_rustls)?;
+        let roots = match &self.0 {
+            ExternalRoots::Web => HostRoots::Web(&web_roots().roots),
+            ExternalRoots::Custom(set) => HostRoots::Custom(set),
+        };
+        verify_host(leaf, intermediates, roots, now).map_err(to_rustls)?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())
     }

@@ -35,6 +35,8 @@ pub enum HandshakeFailure {
     KeyUsage,
     /// extendedKeyUsage excludes this use.
     ExtendedKeyUsage,
+    /// A name or path length constraint of a CA excludes the certificate, or is malformed.
+    CaConstraint,
     /// The server is a workload of ours, but another one.
     WrongIdentity,
     /// The peer refused our certificate.
@@ -65,6 +67,7 @@ impl HandshakeFailure {
             Self::CaAsLeaf => "ca_as_leaf",
             Self::KeyUsage => "key_usage",
             Self::ExtendedKeyUsage => "extended_key_usage",
+            Self::CaConstraint => "ca_constraint",
             Self::WrongIdentity => "wrong_identity",
             Self::RefusedByPeer => "refused_by_peer",
             Self::NoSvid => "no_svid",
@@ -92,6 +95,7 @@ impl HandshakeFailure {
             | Self::CaAsLeaf
             | Self::KeyUsage
             | Self::ExtendedKeyUsage
+            | Self::CaConstraint
             | Self::WrongIdentity => Reason::PeerUntrusted,
         }
     }
@@ -144,6 +148,11 @@ impl From<&IdentifyError> for HandshakeFailure {
             IdentifyError::Revoked => Self::PeerRevoked,
             IdentifyError::RevocationUnknown(_) => Self::RevocationUnknown,
             IdentifyError::Purpose => Self::ExtendedKeyUsage,
+            IdentifyError::Chain(
+                webpki::Error::NameConstraintViolation
+                | webpki::Error::MalformedNameConstraint
+                | webpki::Error::PathLenConstraintViolated,
+            ) => Self::CaConstraint,
             IdentifyError::Leaf(LeafError::Malformed(_))
             | IdentifyError::TooManyIntermediates(_)
             | IdentifyError::Chain(_) => Self::PeerUntrusted,

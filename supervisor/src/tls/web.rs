@@ -1,6 +1,6 @@
 //! The web's CAs: those of the system.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use rustls::RootCertStore;
 
@@ -8,7 +8,7 @@ static WEB: LazyLock<WebRoots> = LazyLock::new(WebRoots::load);
 
 /// The CAs for hosts outside whose rule names none.
 struct WebRoots {
-    store: Arc<RootCertStore>,
+    store: RootCertStore,
     warning: Option<&'static str>,
 }
 
@@ -18,8 +18,8 @@ pub fn web_roots_warning() -> Option<&'static str> {
     WEB.warning
 }
 
-pub(super) fn web_roots() -> Arc<RootCertStore> {
-    Arc::clone(&WEB.store)
+pub(super) fn web_roots() -> &'static RootCertStore {
+    &WEB.store
 }
 
 impl WebRoots {
@@ -27,16 +27,16 @@ impl WebRoots {
         let mut store = RootCertStore::empty();
         let (usable, _) = store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if usable > 0 {
-            return Self { store: Arc::new(store), warning: None };
+            return Self { store, warning: None };
         }
         // An operator who names a file means it: no other CAs are trusted in its place.
         if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
             let warning = "SSL_CERT_FILE or SSL_CERT_DIR leads to no CA certificate: no host outside is believed whose rule has no `ca`";
-            return Self { store: Arc::new(store), warning: Some(warning) };
+            return Self { store, warning: Some(warning) };
         }
         let built_in = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
         let warning =
             "this system has no CA certificates: those of the web that are built in are used; install ca-certificates";
-        Self { store: Arc::new(built_in), warning: Some(warning) }
+        Self { store: built_in, warning: Some(warning) }
     }
 }

@@ -18,6 +18,7 @@ mod decide_credentials;
 mod gate;
 mod spire;
 mod tls_chains;
+mod tls_constraints;
 mod tls_identity;
 mod tls_names;
 mod tls_peers;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, Usage, identify};
 use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeFailure, PeerVerifier};
-use rcgen::SanType;
+use rcgen::{CertificateParams, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::tls_names::{DAY, ask, soon, with_crls};
@@ -87,13 +87,15 @@ fn a_connected_peer_outlives_the_cas_above_it_and_not_the_trust_in_them() {
 
 /// A certificate two CAs below `root`, and their chain in the middle of others: all CAs are called `ca`, as with nested servers of SPIRE.
 fn crowded(root: &Ca, id: &str) -> Credential {
-    let upper = root.intermediate("ca", |_| {});
-    let lower = upper.intermediate("ca", |_| {});
+    let with_key_id = |params: &mut CertificateParams| params.use_authority_key_identifier_extension = true;
+    let upper = root.intermediate("ca", with_key_id);
+    let lower = upper.intermediate("ca", with_key_id);
     let mut leaf = lower.issue_with(id, |params| {
+        with_key_id(params);
         params.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().expect("ASCII")));
     });
-    let crowd = |count| (0..count).map(|_| Ca::new("ca").der());
-    leaf.chain.extend(crowd(2).chain([upper.der()]).chain(crowd(2)).chain([lower.der(), root.der()]));
+    let crowd = |count| (0..count).map(|_| Ca::with("ca", with_key_id).der());
+    leaf.chain.extend(crowd(7).chain([upper.der()]).chain(crowd(6)).chain([lower.der(), root.der()]));
     leaf
 }
 
@@ -166,7 +168,30 @@ async fn a_search_among_the_cas_of_a_stranger_is_given_up() {
         leaf.chain.extend(cas.iter().zip(above).flat_map(thrice));
         leaf
     };
-    assert_eq!(ask(&own, trusted(), tower()).await, Err(HandshakeFailure::PeerUntrusted));
+    assert_eq!(ask(&own, trusted(), tower()).await, Err(HandshakeFailure::UnknownIssuer));
     let outside = handshake_external(&ExternalRoots::Custom(own.roots()), tower()).await;
-    assert_eq!(outside, Err(HandshakeFailure::PeerUntrusted));
+    assert_eq!(outside, Err(HandshakeFailure::UnknownIssuer));
+}
+
+#[tokio::test]
+async fn gives_up_after_a_few_bad_signatures() {
+    let (own, forger) = (Ca::new("own"), Ca::new("own"));
+    let middle = own.intermediate("middle", |_| {});
+    // The valid intermediate comes last, so the verdict shows whether every forgery before it was checked.
+    for (forgeries, expected) in [(5, Ok(())), (6, Err(HandshakeFailure::UnknownIssuer))] {
+        let mut peer = middle.issue(X);
+        peer.chain.extend((0..forgeries).map(|_| forger.intermediate("middle", |_| {}).der()).chain([middle.der()]));
+        assert_eq!(ask(&own, bundles(&own, &[]), peer).await.map(drop), expected, "{forgeries}");
+    }
+}
+
+#[tokio::test]
+async fn ignores_decoys_that_no_root_has_issued() {
+    let own = Ca::new("own");
+    let middle = own.intermediate("middle", |_| {});
+    for name in ["own", "middle"] {
+        let mut peer = middle.issue(X);
+        peer.chain.extend((0..15).map(|_| Ca::new(name).der()).chain([middle.der()]));
+        assert!(ask(&own, bundles(&own, &[]), peer).await.is_ok(), "{name}");
+    }
 }

@@ -31,7 +31,7 @@ fn dns(name: &str) -> SanType {
 }
 
 /// A certificate of `ca` with DNS names and a common name, and without a SPIFFE ID.
-fn named(ca: &Ca, names: &[&str], cn: &str) -> Credential {
+pub(crate) fn named(ca: &Ca, names: &[&str], cn: &str) -> Credential {
     ca.issue_with(X, |p| {
         p.subject_alt_names = names.iter().map(|name| dns(name)).collect();
         p.distinguished_name = rcgen::DistinguishedName::new();
@@ -40,7 +40,7 @@ fn named(ca: &Ca, names: &[&str], cn: &str) -> Credential {
     })
 }
 
-fn naming(own: &Ca, partner: &Ca) -> TrustBundles {
+pub(crate) fn naming(own: &Ca, partner: &Ca) -> TrustBundles {
     bundles(own, &[("partner-ca", partner)]).with_names_of(BTreeSet::from(["partner-ca".to_owned()]))
 }
 

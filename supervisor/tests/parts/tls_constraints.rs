@@ -1,0 +1,157 @@
+//! The constraints of CAs, on trusted roots and on intermediates.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use nova_supervisor::identity::RootSet;
+use nova_supervisor::tls::{ExternalRoots, HandshakeFailure};
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
+    KeyUsagePurpose, NameConstraints,
+};
+
+use crate::tls_names::{DAY, ask, named, naming, soon, with_crls};
+use crate::tls_peers::handshake_external;
+use crate::tls_support::{Ca, Credential, PARTNER, X, bundles, expired, uri};
+
+const VIOLATION: Result<(), HandshakeFailure> = Err(HandshakeFailure::CaConstraint);
+
+fn team_only(params: &mut CertificateParams) {
+    let permitted_subtrees = vec![GeneralSubtree::DnsName("team.example.com".to_owned())];
+    params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
+}
+
+/// Adds one URI subtree to the permitted (0) or excluded (1) list. rcgen has no type for it.
+fn uri_constraint(list: u8, host: &str) -> impl FnOnce(&mut CertificateParams) {
+    let wrap = |value: Vec<u8>, tag: u8| [vec![tag, u8::try_from(value.len()).expect("short")], value].concat();
+    let der = [0x86, 0x30, 0xa0 | list, 0x30].into_iter().fold(host.as_bytes().to_vec(), wrap);
+    |params| params.custom_extensions.push(critical(&[2, 5, 29, 30], der))
+}
+
+fn critical(oid: &[u64], der: Vec<u8>) -> CustomExtension {
+    let mut extension = CustomExtension::from_oid_content(oid, der);
+    extension.set_criticality(true);
+    extension
+}
+
+fn with(mut leaf: Credential, cas: &[&Ca]) -> Credential {
+    leaf.chain.extend(cas.iter().map(|ca| ca.der()));
+    leaf
+}
+
+/// Verifies a client whose external CA is `root`.
+async fn verify(root: &Ca, peer: Credential) -> Result<(), HandshakeFailure> {
+    let own = Ca::new("own");
+    ask(&own, naming(&own, root), peer).await.map(drop)
+}
+
+#[tokio::test]
+async fn enforces_uri_constraints() {
+    for (list, host, expected) in [
+        (0, "partner.example", Ok(())),
+        (0, ".example", Ok(())),
+        (0, "other.example", VIOLATION),
+        (1, "other.example", Ok(())),
+        (1, "partner.example", VIOLATION),
+        (1, "spiffe://partner.example", VIOLATION),
+    ] {
+        let root = Ca::with("root", uri_constraint(list, host));
+        assert_eq!(verify(&root, root.issue(PARTNER)).await, expected, "root: {list} {host}");
+        let root = Ca::new("root");
+        let upper = root.intermediate("upper", uri_constraint(list, host));
+        let lower = upper.intermediate("lower", |_| {});
+        let peer = with(lower.issue(PARTNER), &[&lower, &upper]);
+        assert_eq!(verify(&root, peer).await, expected, "intermediate: {list} {host}");
+    }
+}
+
+#[tokio::test]
+async fn accepts_own_svid_under_uri_constraint() {
+    let own = Ca::with("own", uri_constraint(0, "nova.test"));
+    let spire = own.intermediate("spire", |params| params.subject_alt_names = vec![uri("spiffe://nova.test")]);
+    assert!(ask(&own, bundles(&own, &[]), with(spire.issue(X), &[&spire])).await.is_ok());
+}
+
+#[tokio::test]
+async fn dns_constraints_apply_to_common_name() {
+    let (own, root) = (Ca::new("own"), Ca::new("root"));
+    let team = root.intermediate("team", team_only);
+    let peer = |dns, cn| with(named(&team, dns, cn), &[&team]);
+    assert_eq!(verify(&root, peer(&["admin.example.com"], "a.team.example.com")).await, VIOLATION);
+    for cn in ["admin.example.com", "admin", "Jane Doe", "admin.example.com/.team.example.com"] {
+        assert_eq!(verify(&root, peer(&[], cn)).await, VIOLATION, "{cn}");
+        let identity = ask(&own, naming(&own, &root), peer(&["a.team.example.com"], cn)).await.expect("its DNS name");
+        let names = identity.names.expect("names");
+        assert_eq!((names.dns.len(), &names.cn, &names.subject), (1, &None, &None), "{cn}");
+    }
+    let identity = ask(&own, naming(&own, &root), peer(&[], "a.team.example.com")).await.expect("permitted");
+    assert_eq!(identity.label(), "cn:a.team.example.com");
+}
+
+#[tokio::test]
+async fn dns_exclusions_apply_to_common_name() {
+    let root = Ca::with("root", |params| {
+        let excluded_subtrees = vec![GeneralSubtree::DnsName("admin.example.com".to_owned())];
+        params.name_constraints = Some(NameConstraints { permitted_subtrees: vec![], excluded_subtrees });
+    });
+    for (cn, expected) in [("Admin.example.com", VIOLATION), ("admin.example.com.", VIOLATION), ("J. Doe", Ok(()))] {
+        assert_eq!(verify(&root, named(&root, &[], cn)).await, expected, "{cn}");
+    }
+}
+
+#[tokio::test]
+async fn enforces_path_length() {
+    let limit =
+        |length| move |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(length));
+    for (of_root, of_upper, expected) in [(2, 1, Ok(())), (1, 1, VIOLATION), (2, 0, VIOLATION)] {
+        let root = Ca::with("root", limit(of_root));
+        let upper = root.intermediate("upper", limit(of_upper));
+        let lower = upper.intermediate("lower", |_| {});
+        let peer = || with(named(&lower, &["api.stripe.com"], "api"), &[&lower, &upper]);
+        assert_eq!(verify(&root, peer()).await, expected, "{of_root} {of_upper}");
+        assert_eq!(handshake_external(&ExternalRoots::Custom(root.roots()), peer()).await, expected);
+    }
+    let root = Ca::with("root", limit(0));
+    let next_key = root.intermediate("root", |_| {});
+    assert_eq!(verify(&root, with(next_key.issue(PARTNER), &[&next_key])).await, Ok(()), "self-issued");
+}
+
+#[tokio::test]
+async fn expired_root_does_not_lift_constraints_of_its_renewal() {
+    let (own, renewed) = (Ca::new("own"), Ca::with("root", team_only));
+    let old = renewed.cross_signed("root", &renewed, expired);
+    let roots = Arc::new(RootSet::from_der("test", vec![old, renewed.der()]).expect("CAs"));
+    let trusted = naming(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
+    let trusted = trusted.expect("one CA");
+    for (name, expected) in [("a.team.example.com", Ok(())), ("admin.example.com", VIOLATION)] {
+        assert_eq!(ask(&own, trusted.clone(), named(&renewed, &[name], name)).await.map(drop), expected);
+    }
+}
+
+#[tokio::test]
+async fn enforces_extensions_of_roots_and_intermediates() {
+    let cases: [(fn(&mut CertificateParams), _); 2] = [
+        (|params| params.custom_extensions.push(critical(&[1, 2, 3], vec![5, 0])), HandshakeFailure::PeerUntrusted),
+        (
+            |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+            HandshakeFailure::ExtendedKeyUsage,
+        ),
+    ];
+    for (restrict, failure) in cases {
+        let root = Ca::with("root", restrict);
+        assert_eq!(verify(&root, root.issue(PARTNER)).await, Err(failure));
+        let root = Ca::new("root");
+        let middle = root.intermediate("middle", restrict);
+        assert_eq!(verify(&root, with(middle.issue(PARTNER), &[&middle])).await, Err(failure));
+    }
+}
+
+#[tokio::test]
+async fn rejects_crl_of_root_without_crl_sign() {
+    let (own, signer) = (Ca::new("own"), Ca::new("root"));
+    let root = signer.cross_signed("root", &signer, |params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign]);
+    let roots = Arc::new(RootSet::from_der("test", vec![root]).expect("a CA"));
+    let trusted = with_crls(&own, &signer, &[signer.crl(&[], soon())], DAY);
+    let trusted = trusted.with_external(BTreeMap::from([("partner-ca".to_owned(), roots)])).expect("one CA");
+    assert_eq!(ask(&own, trusted, signer.issue(PARTNER)).await, Err(HandshakeFailure::RevocationUnknown));
+}
