@@ -223,6 +223,51 @@ async fn an_entry_that_is_deleted_while_the_agent_signs_for_another_one_takes_th
 }
 
 #[tokio::test]
+async fn withdrawal_survives_failing_calls() {
+    for failure in 0..3 {
+        let stage = Stage::with(Duration::from_millis(500));
+        stage.register("a");
+        let mut svids = stage.subscribe("a");
+        ready(&mut svids).await;
+        stage.agent.say(&selector("a"), Said::Signing);
+        nova_harness::until("the confirming call", || stage.agent.calls() > 1);
+        match failure {
+            0 => stage.agent.say(&selector("a"), Said::Refusal(Code::PermissionDenied)),
+            1 => stage.agent.stop(),
+            _ => {
+                // An unusable SVID does not contradict the withdrawal.
+                let untrusted = issue(&DevCa::generate().expect("a CA"), A, "a.nova");
+                stage.agent.give(&selector("a"), &[(A, &untrusted)]);
+            }
+        }
+        reach(&mut svids, |state| !matches!(state, SvidState::Ready { .. })).await;
+    }
+}
+
+#[tokio::test]
+async fn unusable_root_does_not_keep_withdrawn_roots() {
+    let stage = Stage::new();
+    let (own, old, new) = (der(&stage.agent.ca), Ca::new("old"), Ca::new("new"));
+    let svid = message(A, &stage.agent.issue(A));
+    stage.agent.say(&selector("a"), Said::Svids(vec![svid], vec!["partner.example".to_owned()]));
+    let _followed = stage.subscribe("a");
+    let leaf = new.issue(B).chain[0].to_vec();
+    for (bundle, expected) in [
+        ([&leaf[..], &new.der()].concat(), new.pem()),
+        ([&[0x30, 0][..], &new.der(), b"junk"].concat(), new.pem()),
+        (leaf, String::new()),
+        (b"junk".to_vec(), String::new()),
+    ] {
+        for (bundle, expected) in [(old.der().to_vec(), old.pem()), (bundle, expected)] {
+            stage.agent.trust(&[(DOMAIN, own.clone()), ("partner.example", bundle)]);
+            let roots = |trusted: &TrustBundles| Some(trusted.federated("partner.example")?.roots.to_pem());
+            stage.trusted(|trusted| roots(trusted).unwrap_or_default() == expected).await;
+        }
+        assert!(stage.source.warnings().iter().any(|warning| warning.contains("partner.example")));
+    }
+}
+
+#[tokio::test]
 async fn an_entry_that_is_deleted_after_the_end_of_its_svid_takes_it_back_as_well() {
     let stage = Stage::new();
     let mut svids = stage.subscribe("a");

@@ -12,11 +12,11 @@ use nova_daemon::causes;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::asn1_rs::{FromDer, Sequence};
 
 use super::SpireConfig;
 use super::agent::{Agent, explain, next};
-use crate::identity::{Federated, RootSet, TrustBundles, TrustDomain};
+use crate::identity::{Federated, IdentityError, RootSet, TrustBundles, TrustDomain};
 
 /// Everything that is known of trust domains.
 pub(super) struct Bundles {
@@ -92,19 +92,17 @@ impl Bundles {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes over a whole message about roots. A bundle that cannot be used changes nothing for its domain.
+    /// Replaces the roots of all trust domains. An unusable certificate is skipped: keeping the previous bundle instead
+    /// would keep trusting the roots that this one withdraws.
     fn take(&self, message: BTreeMap<String, Vec<u8>>) {
         let mut known = self.known();
         let (mut roots, mut refused) = (BTreeMap::new(), Vec::new());
-        // A domain whose bundle is empty has withdrawn all of its roots, and is as good as gone.
-        for (domain, der) in message.into_iter().filter(|(_, der)| !der.is_empty()) {
-            match read(&domain, &der) {
-                Ok(read) => drop(roots.insert(domain, Arc::new(read))),
-                Err(problem) => {
-                    refused.push(format!("the bundle of {domain} from SPIRE's agent is not used: {problem}"));
-                    roots.extend(known.roots.remove_entry(&domain));
-                }
-            }
+        for (domain, der) in message {
+            let (set, problem) = read(&domain, &der);
+            refused.extend(problem.map(|problem| {
+                format!("part of the bundle of {domain} from SPIRE's agent is not used: {problem}; correct that bundle")
+            }));
+            roots.extend(set.map(|set| (domain, Arc::new(set))));
         }
         // No agent is without the bundle of its own domain: such a message must not end every connection.
         if !roots.contains_key(self.own.as_str()) {
@@ -233,14 +231,18 @@ fn name(domain: &str) -> &str {
     domain.strip_prefix("spiffe://").unwrap_or(domain)
 }
 
-/// Certificates that stand one after the other.
-fn read(domain: &str, mut der: &[u8]) -> Result<RootSet, String> {
-    let mut certificates = Vec::new();
-    while !der.is_empty() {
-        let (rest, _) = X509Certificate::from_der(der).map_err(|_| "it is not a row of certificates".to_owned())?;
-        let (certificate, _) = der.split_at(der.len() - rest.len());
-        certificates.push(CertificateDer::from(certificate.to_vec()));
+/// Returns the usable roots among concatenated certificates, or `None` if there is no certificate, and the first problem.
+fn read(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
+    let (mut usable, mut problem, length) = (Vec::new(), None, der.len());
+    while let Ok((rest, _)) = Sequence::from_der(der) {
+        let certificate = CertificateDer::from(der[..der.len() - rest.len()].to_vec());
+        match RootSet::from_der(domain, vec![certificate.clone()]) {
+            Ok(_) => usable.push(certificate),
+            Err(IdentityError::Root { problem: found, .. }) => drop(problem.get_or_insert(found)),
+            Err(error) => drop(problem.get_or_insert(causes::on_one_line(&error))),
+        }
         der = rest;
     }
-    RootSet::from_der(domain, certificates).map_err(|error| causes::on_one_line(&error))
+    let set = (der.len() < length).then(|| RootSet::from_der(domain, usable).unwrap_or_default());
+    (set, problem.or_else(|| (!der.is_empty()).then(|| "it is not a DER certificate".to_owned())))
 }

@@ -3,14 +3,15 @@
 //! Each message of the agent holds every SVID that the endpoint's selectors give; none: nobody has registered the workload yet, or not any
 //! more, or its next SVID is not signed yet. The one whose ID the endpoint declares counts, and no other ever does.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use futures_util::FutureExt;
 use nova_daemon::causes;
 use nova_proto::delegated_identity::{Selector, SubscribeToX509sviDsResponse, X509SvidWithKey};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use zeroize::Zeroizing;
 
@@ -34,6 +35,14 @@ pub(super) struct Follower {
     state: watch::Sender<SvidState>,
     /// Whether there was a good SVID: to have none after it means that somebody took it back.
     had_one: bool,
+    withdrawal: Option<Withdrawal>,
+}
+
+/// A message without the current SVID. It takes effect at its deadline unless a usable SVID arrives first, whatever
+/// happens to the connection in the meantime.
+struct Withdrawal {
+    message: SubscribeToX509sviDsResponse,
+    deadline: Instant,
 }
 
 /// Why a stream of messages is over.
@@ -61,6 +70,7 @@ impl Follower {
             federation: bundles.federation(),
             state,
             had_one: false,
+            withdrawal: None,
         }
     }
 
@@ -74,83 +84,99 @@ impl Follower {
     }
 
     async fn follow(&mut self) {
-        let mut backoff = self.agent.backoff();
+        let (agent, selectors, mut trusted) = (Arc::clone(&self.agent), self.selectors.clone(), self.trusted.clone());
+        let mut backoff = agent.backoff();
         loop {
             // Without roots no SVID can be checked.
-            if self.trusted.wait_for(|trusted| !trusted.own().is_empty()).await.is_err() {
+            if !self.wait(async { trusted.wait_for(|trusted| !trusted.own().is_empty()).await.is_ok() }).await {
                 return;
             }
-            let over = match self.agent.svids(&self.selectors).await {
+            let over = match self.wait(agent.svids(&selectors)).await {
                 Ok(messages) => self.take_all(messages).await,
                 Err(status) => Over::Lost(status),
             };
-            match over {
-                Over::Lost(status) => {
-                    self.tell_loss(&status);
-                    backoff.pause().await;
-                }
-                Over::Refused(before) => tokio::select! {
-                    () = backoff.pause() => {}
-                    () = other_roots(&mut self.trusted, &before) => {}
-                },
+            if let Over::Lost(status) = &over {
+                self.tell_loss(status);
             }
+            let pause = async {
+                match over {
+                    Over::Lost(_) => backoff.pause().await,
+                    Over::Refused(before) => tokio::select! {
+                        () = backoff.pause() => {}
+                        () = other_roots(&mut trusted, &before) => {}
+                    },
+                }
+            };
+            self.wait(pause).await;
         }
     }
 
+    /// Applies the messages of a stream. A withdrawal waits for `settle`, or until a second call confirms it.
+    ///
+    /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is recreated. A new call
+    /// then blocks until signing is done, whereas it returns at once if there is no entry.
     async fn take_all(&mut self, mut messages: Svids) -> Over {
-        let mut message = match messages.next().await {
-            Ok(first) => first,
-            Err(status) => return Over::Lost(status),
-        };
-        // An agent that has just started may not know all of its workloads yet.
-        let settled = async {
-            while self.is_taken_back(&message) {
-                message = messages.next().await?;
-            }
-            Ok::<_, Status>(())
-        };
-        if let Ok(Err(status)) = tokio::time::timeout(self.agent.timing.settle, settled).await {
-            return Over::Lost(status);
-        }
+        let (agent, selectors) = (Arc::clone(&self.agent), self.selectors.clone());
+        // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
+        let mut is_synced = false;
         loop {
-            self.federation.set(&message.federates_with);
-            let trusted = Arc::clone(&self.trusted.borrow_and_update());
-            let now = judge(&self.who, &self.selectors, message, trusted.own());
-            let is_refused = matches!(now, Judged::Refused(_));
-            self.tell(now);
-            if is_refused {
-                return Over::Refused(trusted);
-            }
-            // An agent that changes its mind all the time must not keep this thread and the log busy.
-            tokio::time::sleep(self.agent.timing.turn).await;
-            message = match self.next(&mut messages).await {
+            let needs_confirmation = is_synced && self.withdrawal.is_some();
+            let next = async {
+                tokio::select! {
+                    // If the stream has ended, the second call may have reached a restarted agent.
+                    biased;
+                    message = messages.next() => Ok((message?, false)),
+                    Ok(second) = agent.svids(&selectors), if needs_confirmation => {
+                        messages = second;
+                        Ok((messages.next().await?, true))
+                    }
+                }
+            };
+            let (message, is_confirmed) = match self.wait(next).await {
                 Ok(next) => next,
                 Err(status) => return Over::Lost(status),
             };
+            if self.is_taken_back(&message) && !is_confirmed {
+                let deadline = self.withdrawal.take().map(|earlier| earlier.deadline);
+                let deadline = deadline.unwrap_or_else(|| Instant::now() + agent.timing.settle);
+                self.withdrawal = Some(Withdrawal { message, deadline });
+            } else if let Some(trusted) = self.apply(message) {
+                return Over::Refused(trusted);
+            } else {
+                is_synced = true;
+            }
+            // An agent that changes its mind all the time must not keep this thread and the log busy.
+            self.wait(sleep(agent.timing.turn)).await;
         }
     }
 
-    /// The next message. One that takes the SVID back is believed when the agent says so again to a new call.
-    ///
-    /// It leaves an SVID out while it signs another one, as when a CA is tainted or an entry is made anew. A new call gets no answer before
-    /// that is done, and one at once if there is no entry.
-    async fn next(&self, messages: &mut Svids) -> Result<SubscribeToX509sviDsResponse, Status> {
-        let message = messages.next().await?;
-        if !self.is_taken_back(&message) {
-            return Ok(message);
-        }
-        let again = async {
-            let mut anew = self.agent.svids(&self.selectors).await?;
-            let message = anew.next().await?;
-            // If its stream has ended, another agent has answered, which may not know all of its workloads yet.
-            while let Some(before) = messages.next().now_or_never() {
-                before?;
+    /// Awaits `future`, and applies a pending withdrawal if its deadline passes first.
+    async fn wait<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        if let Some(Withdrawal { deadline, .. }) = self.withdrawal {
+            tokio::select! {
+                biased;
+                () = sleep_until(deadline) => {}
+                output = &mut future => return output,
             }
-            *messages = anew;
-            Ok::<_, Status>(message)
-        };
-        // Not for ever: it may be another entry whose SVID cannot be signed.
-        tokio::time::timeout(self.agent.timing.settle, again).await.unwrap_or(Ok(message))
+        }
+        if let Some(Withdrawal { message, .. }) = self.withdrawal.take() {
+            self.apply(message);
+        }
+        future.await
+    }
+
+    /// Publishes the state that `message` implies. If its SVID is unusable, returns the bundles that rejected it.
+    fn apply(&mut self, message: SubscribeToX509sviDsResponse) -> Option<Arc<TrustBundles>> {
+        self.federation.set(&message.federates_with);
+        let trusted = Arc::clone(&self.trusted.borrow());
+        let now = judge(&self.who, &self.selectors, message, trusted.own());
+        let is_refused = matches!(now, Judged::Refused(_));
+        if !is_refused {
+            self.withdrawal = None;
+        }
+        self.tell(now);
+        is_refused.then_some(trusted)
     }
 
     /// Whether there is an SVID, and none in this message.
