@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
@@ -24,9 +25,6 @@ use crate::identity::RootSet;
 use crate::net::direct;
 use crate::net::guard::AddressGuard;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, Versions, client_config_for_external};
-
-/// Longest body of an answer that is an error: room for what a store says of a secret that was deleted.
-const MAX_ERROR: u64 = 64 * 1024;
 
 /// A service, and how to verify it.
 #[derive(Debug, Clone)]
@@ -58,8 +56,10 @@ pub struct Answer {
     pub status: StatusCode,
     /// Header fields.
     pub headers: HeaderMap,
-    /// The whole body. That of an error is empty when it is too long or breaks off.
+    /// The whole body; empty if it is truncated.
     pub body: Zeroizing<Vec<u8>>,
+    /// The body was too long, too slow or cut off. Never set with status 200, for which that is a [`Fault`].
+    pub is_truncated: bool,
 }
 
 /// Why there is no answer.
@@ -98,11 +98,16 @@ impl Service {
         let request = self.addressed(request)?;
         let connect = tokio::time::timeout(bounds.connect, self.connect());
         let mut sender = connect.await.map_err(|_| Fault::TimedOut)??;
-        let ask = async {
-            let answer = sender.send_request(request).await.map_err(unreachable)?;
-            read(answer, bounds.bytes).await
+        let deadline = Instant::now() + bounds.answer;
+        let response = timeout_at(deadline, sender.send_request(request)).await.map_err(|_| Fault::TimedOut)?;
+        let (head, body) = response.map_err(unreachable)?.into_parts();
+        let body = timeout_at(deadline, whole(&head.headers, body, bounds.bytes)).await;
+        let (body, is_truncated) = match body.unwrap_or(Err(Fault::TimedOut)) {
+            Ok(body) => (body, false),
+            Err(fault) if head.status == StatusCode::OK => return Err(fault),
+            Err(_) => (Zeroizing::default(), true),
         };
-        tokio::time::timeout(bounds.answer, ask).await.map_err(|_| Fault::TimedOut)?
+        Ok(Answer { status: head.status, headers: head.headers, body, is_truncated })
     }
 
     /// The service's address without path, for messages.
@@ -162,17 +167,6 @@ where
     // This task ends when the sender is dropped, at the latest at the deadline of the request.
     tokio::spawn(connection);
     Ok(sender)
-}
-
-async fn read(answer: Response<Incoming>, most: u64) -> Result<Answer, Fault> {
-    let (head, body) = answer.into_parts();
-    let (status, headers) = (head.status, head.headers);
-    if status != StatusCode::OK {
-        let body = whole(&headers, body, MAX_ERROR).await.unwrap_or_default();
-        return Ok(Answer { status, headers, body });
-    }
-    let body = whole(&headers, body, most).await?;
-    Ok(Answer { status, headers, body })
 }
 
 async fn whole(headers: &HeaderMap, mut rest: Incoming, most: u64) -> Result<Zeroizing<Vec<u8>>, Fault> {

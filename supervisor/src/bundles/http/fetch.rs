@@ -61,7 +61,7 @@ impl Server {
 
     /// 304 is good only as the answer to an entity tag. Without one, it just means that the server sent no bundle.
     fn judge(&self, answer: Answer, tagged: bool) -> Result<Fetched, FetchError> {
-        let Answer { status, headers, mut body } = answer;
+        let Answer { status, headers, mut body, .. } = answer;
         let server = || self.service.shown();
         match status {
             StatusCode::NOT_MODIFIED if tagged => Ok(Fetched::NotModified),

@@ -69,8 +69,10 @@ impl Store {
         if answer.status == StatusCode::OK {
             return value(&answer.body);
         }
-        // Who stands in front of the store knows nothing of what is in it.
-        if is_of_the_store(answer.status) || Refusal::read(&answer.body).is_none() {
+        // A proxy's error page says nothing about the secret. A truncated body may be the store's, and a deletion must
+        // not depend on the size of the secret's metadata.
+        let is_from_proxy = !answer.is_truncated && Refusal::read(&answer.body).is_none();
+        if is_of_the_store(answer.status) || is_from_proxy {
             return Err(self.away(answer.status));
         }
         match answer.status {
@@ -78,7 +80,7 @@ impl Store {
                 let remedy = "write the value there, or correct [credentials] path";
                 Err(Fault::Refused(format!("there is no {path} in the store: {remedy}")))
             }
-            StatusCode::FORBIDDEN if self.is_dead(token, &answer).await? => Err(Fault::Token),
+            StatusCode::FORBIDDEN if self.is_dead(token, &answer).await => Err(Fault::Token),
             StatusCode::FORBIDDEN => {
                 let remedy = "give the policy of the supervisor's token the capability read";
                 Err(Fault::Refused(format!("{path} may not be read: {remedy}")))
@@ -126,18 +128,18 @@ impl Store {
         Fault::Away(format!("{} answered {status}{remedy}", self.address()))
     }
 
-    /// Whether a token counts no more, since the store gave it this answer: 403.
-    async fn is_dead(&self, token: Option<&HeaderValue>, answer: &Answer) -> Result<bool, Fault> {
+    /// Returns whether a 403 is due to an expired token. If a follow-up request fails, the 403 counts as a revocation.
+    async fn is_dead(&self, token: Option<&HeaderValue>, answer: &Answer) -> bool {
         if token.is_none() || Refusal::is_of_dead_token(answer) {
-            return Ok(token.is_some());
+            return token.is_some();
         }
-        if self.ask(Method::GET, ITSELF, token, Bytes::new()).await?.status != StatusCode::FORBIDDEN {
-            return Ok(false);
-        }
+        let denial = async |token| {
+            let answer = self.ask(Method::GET, ITSELF, token, Bytes::new()).await.ok()?;
+            (answer.status == StatusCode::FORBIDDEN && Refusal::read(&answer.body).is_some()).then_some(answer)
+        };
         // Vault tells a dead token from one that may not do this, OpenBao does not. A token that never lived shows which of them this is.
         let never = HeaderValue::from_static("none");
-        let answer = self.ask(Method::GET, ITSELF, Some(&never), Bytes::new()).await?;
-        Ok(!Refusal::is_of_dead_token(&answer))
+        denial(token).await.is_some() && denial(Some(&never)).await.is_some_and(|it| !Refusal::is_of_dead_token(&it))
     }
 }
 
@@ -241,6 +243,27 @@ mod tests {
             assert_eq!(matches!(fault, Some(Fault::Refused(_))), is_said, "{path}");
             assert_eq!(matches!(fault, Some(Fault::Away(_))), !is_said, "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn deletion_counts_whatever_the_metadata_size() {
+        let (_dir, config) = fake::serve(|path| {
+            let metadata = "x".repeat(path.strip_prefix("/v1/")?.parse().ok()?);
+            Some((404, format!(r#"{{"lease_id":"","data":{{"data":null,"metadata":"{metadata}"}}}}"#).leak()))
+        });
+        for size in ["72000", "1000000"] {
+            assert!(matches!(Store::new(&config).read(size, None).await, Err(Fault::Refused(_))), "{size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn denial_counts_when_token_lookup_fails() {
+        let (_dir, config) = fake::serve(|path| {
+            // No HTTP status has five digits, so the request fails.
+            Some(if path.ends_with(ITSELF) { (10_000, "") } else { (403, r#"{"errors":["permission denied"]}"#) })
+        });
+        let outcome = Store::new(&config).read("secret", Some(&HeaderValue::from_static("token"))).await;
+        assert!(matches!(outcome, Err(Fault::Refused(_))));
     }
 
     #[test]
