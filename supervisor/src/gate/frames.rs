@@ -1,5 +1,5 @@
 //! Counts the frames of an HTTP/2 connection that cost their sender nothing and that the library behind would answer
-//! without end. The library has limits of its own for streams, heads, CONTINUATION, small DATA and resets of streams
+//! without end. The library has limits of its own for streams, heads, CONTINUATION, empty DATA and resets of streams
 //! that nobody has looked at.
 //!
 //! Sans-io: [`Frames`] is shown the bytes of both directions in order and looks at frame heads only.
@@ -102,6 +102,8 @@ pub struct Frames {
     refused: VecDeque<(u32, StreamRefusal)>,
     /// Streams whose end an app has sent.
     ended: BTreeSet<u32>,
+    /// Streams on which the peer may still send. Only their frames pay for control frames.
+    open: BTreeSet<u32>,
 }
 
 impl Frames {
@@ -122,6 +124,7 @@ impl Frames {
             highest: 0,
             refused: VecDeque::new(),
             ended: BTreeSet::new(),
+            open: BTreeSet::new(),
         }
     }
 
@@ -138,13 +141,19 @@ impl Frames {
                 HEADERS | DATA if flags & END_STREAM != 0 => self.ends(stream),
                 _ => {}
             }
+            let is_open = self.open.contains(&stream);
+            if kind == RST_STREAM || (matches!(kind, HEADERS | DATA) && flags & END_STREAM != 0) {
+                self.open.remove(&stream);
+            }
             let paid = match kind {
                 HEADERS if self.peer == Peer::Server => {
                     self.heads = self.heads.checked_sub(1).ok_or(Flood::Heads)?;
                     true
                 }
-                HEADERS => self.control.give(CONTROL_PER_PAYLOAD),
-                DATA if length > 0 || flags & END_STREAM != 0 => self.control.give(CONTROL_PER_PAYLOAD),
+                HEADERS if is_open => self.control.give(CONTROL_PER_PAYLOAD),
+                DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.give(CONTROL_PER_PAYLOAD),
+                // A whole window of data may be in flight when a stream is reset.
+                DATA if length > 0 => true,
                 SETTINGS if flags & ACK == 0 => self.settings.take(now).then_some(true).ok_or(Flood::Settings)?,
                 RST_STREAM => self.resets.take(now).then_some(true).ok_or(Flood::Resets)?,
                 _ => self.control.take(now),
@@ -153,7 +162,7 @@ impl Frames {
                 return Err(Flood::Control);
             }
         }
-        if self.received.is_between() {
+        if self.received.left == 0 {
             self.open_whole();
         }
         Ok(())
@@ -174,8 +183,11 @@ impl Frames {
             if matches!(kind, DATA | HEADERS) {
                 self.control.give(CONTROL_PER_PAYLOAD);
             }
+            if kind == RST_STREAM {
+                self.open.remove(&stream);
+            }
             if kind == HEADERS && self.peer == Peer::Server {
-                self.highest = self.highest.max(stream);
+                self.track(stream);
                 // Each request allows one reset: an app may end every call early.
                 self.resets.give(1);
                 self.heads = self.heads.saturating_add(HEADS_PER_REQUEST);
@@ -229,10 +241,19 @@ impl Frames {
 
     fn opens(&mut self, stream: u32, flags: u8) {
         // Otherwise these are trailers.
-        if stream > self.highest {
-            self.highest = stream;
+        if self.track(stream) {
             self.opening = Some(Opening { stream, is_last: flags & END_HEADERS != 0 });
         }
+    }
+
+    /// Records the stream of a HEADERS frame from the client, and returns whether it is new.
+    fn track(&mut self, stream: u32) -> bool {
+        let is_new = stream > self.highest;
+        if is_new && self.open.len() < UNSEEN {
+            self.open.insert(stream);
+        }
+        self.highest = self.highest.max(stream);
+        is_new
     }
 
     fn goes_on(&mut self, stream: u32, flags: u8) {
@@ -300,11 +321,6 @@ impl Follower {
         let [.., c0, c1, c2, c3] = self.head;
         let code = if has_code { u32::from_be_bytes([c0, c1, c2, c3]) } else { 0 };
         Some(Frame { length, kind, flags, stream: u32::from_be_bytes([s0, s1, s2, s3]) & 0x7fff_ffff, code })
-    }
-
-    /// Whether the last frame is whole and no other has begun.
-    fn is_between(&self) -> bool {
-        self.left == 0 && self.filled == 0
     }
 
     fn fill(&mut self, bytes: &mut &[u8], wanted: usize) -> Option<()> {

@@ -63,9 +63,37 @@ fn what_carries_something_pays_for_what_keeps_it_going() {
             frames.received(&frame(kind, 0, 4), now).expect("two windows and a ping for each piece");
         }
     }
-    for _ in 0..10_000 {
-        frames.received(&[frame(HEADERS, 5, 3), frame(DATA, 1, 0), frame(PING, 0, 8)].concat(), now).expect("calls");
+    for stream in (1..20_000_u32).step_by(2) {
+        let mut call = [frame(HEADERS, END_HEADERS, 3), frame(DATA, END_STREAM, 0)];
+        call.iter_mut().for_each(|frame| frame[5..HEAD].copy_from_slice(&stream.to_be_bytes()));
+        frames.received(&[call.concat(), frame(PING, 0, 8).repeat(8)].concat(), now).expect("calls");
     }
+}
+
+#[test]
+fn closed_streams_earn_no_control_frames() {
+    let now = Instant::now();
+    let (reset, end) = (frame(RST_STREAM, 0, 4), frame(DATA, END_STREAM, 0));
+    for (sent, received) in [(&reset[..], &[][..]), (&[], &reset), (&[], &end)] {
+        for filler in [&end, &frame(DATA, 0, 1), &frame(HEADERS, END_HEADERS, 1)] {
+            let mut frames = caller(now);
+            frames.received(&[&frame(HEADERS, END_HEADERS, 3), received].concat(), now).expect("a request");
+            frames.sent(sent);
+            let (count, flood) = passed(&mut frames, &[&filler[..], &frame(PING, 0, 8)].concat(), now);
+            assert!(count <= CONTROL_BURST && flood == Flood::Control, "{count} after {filler:?}");
+        }
+    }
+}
+
+#[test]
+fn upstream_data_earns_control_frames_until_reset() {
+    let now = Instant::now();
+    let mut frames = Frames::new(Peer::Server, now);
+    frames.sent(&[&[0; PREFACE][..], &frame(HEADERS, END_HEADERS | END_STREAM, 3)].concat());
+    let unit = [frame(DATA, 0, 1), frame(PING, 0, 8)].concat();
+    frames.received(&unit.repeat(10_000), now).expect("the stream is open");
+    frames.sent(&frame(RST_STREAM, 0, 4));
+    assert_eq!(passed(&mut frames, &unit, now), (CONTROL_BURST - 1, Flood::Control));
 }
 
 #[test]
@@ -123,6 +151,14 @@ fn heads_that_were_whole_when_the_connection_ended_are_told_unless_they_were_req
     // The last byte of that head.
     frames.received(b"x", now).expect("within the budget");
     assert_eq!(frames.dropped(), Some(9));
+}
+
+#[test]
+fn reports_refusal_while_next_frame_is_incomplete() {
+    let now = Instant::now();
+    let mut frames = caller(now);
+    frames.received(&[&frame(HEADERS, END_HEADERS, 3)[..], &[0]].concat(), now).expect("within the budget");
+    assert!(frames.sent(&frame(RST_STREAM, 0, 4)));
 }
 
 #[test]
