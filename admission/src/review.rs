@@ -12,6 +12,14 @@ use crate::refusal::Refusal;
 /// The version that is spoken here.
 pub const API_VERSION: &str = "admission.k8s.io/v1";
 
+/// The most JSON values in a review. Three bytes such as `{},` can parse into a hundred, so the size of the body does not
+/// bound memory. A pod with a thousand environment variables has about ten thousand values.
+const MAX_VALUES: usize = 100_000;
+/// The longest JSON string in a review, in bytes. Kubernetes limits all annotations of an object to 256 KiB.
+const MAX_STRING: usize = 1 << 20;
+/// The longest text that is logged or sent back, in bytes.
+const MAX_TEXT: usize = 1024;
+
 /// What can be judged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -41,6 +49,9 @@ pub enum NoReview {
     /// It cannot be read.
     #[error("this is no AdmissionReview: {0}")]
     Unreadable(#[from] serde_json::Error),
+    /// Parsing it would take too much memory.
+    #[error("the review has over {MAX_VALUES} values or a string over {MAX_STRING} bytes; make the object smaller")]
+    TooLarge,
     /// It is of another version.
     #[error(
         "AdmissionReview of {0:?} is not spoken here; write admissionReviewVersions: [v1] into the webhook's configuration"
@@ -94,6 +105,7 @@ struct GroupKind {
 /// # Errors
 /// When it is no review that is to be answered here.
 pub fn answer(site: &Site, body: &[u8]) -> Result<Answer, NoReview> {
+    check_size(body)?;
     // What kind the object is may stand behind it, so the text is read twice.
     let Review::<IgnoredAny> { api_version, request } = serde_json::from_slice(body)?;
     if api_version != API_VERSION {
@@ -110,8 +122,37 @@ pub fn answer(site: &Site, body: &[u8]) -> Result<Answer, NoReview> {
         }
         (group, kind) => return Err(NoReview::Kind(format!("{kind} of group {group:?}"))),
     };
-    let object = format!("{}/{}", request.namespace, request.name);
-    Ok(Answer { kind, object, refusal, uid: request.uid })
+    let object = shorten(&format!("{}/{}", request.namespace, request.name));
+    let refusal = refusal.map(|refusal| Refusal::new(refusal.reason, shorten(&refusal.message)));
+    Ok(Answer { kind, object, refusal, uid: shorten(&request.uid) })
+}
+
+/// Removes the middle of a text that quotes too much of a request. The remedy at its end remains.
+pub(crate) fn shorten(text: &str) -> String {
+    if text.len() <= MAX_TEXT {
+        return text.to_owned();
+    }
+    let (head, tail) = (text.floor_char_boundary(MAX_TEXT / 2), text.ceil_char_boundary(text.len() - MAX_TEXT / 2));
+    format!("{}...{}", &text[..head], &text[tail..])
+}
+
+/// Enforces [`MAX_VALUES`] and [`MAX_STRING`] for all fields at once, before the parser allocates anything.
+fn check_size(body: &[u8]) -> Result<(), NoReview> {
+    let (mut values, mut string_start) = (0, None);
+    let mut bytes = body.iter().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match (byte, string_start) {
+            (b'"', None) => string_start = Some(at),
+            (b'"', Some(_)) => string_start = None,
+            (b'\\', Some(_)) => _ = bytes.next(),
+            (b',' | b'[' | b'{', None) => values += 1,
+            _ => {}
+        }
+        if values > MAX_VALUES || string_start.is_some_and(|start| at - start > MAX_STRING) {
+            return Err(NoReview::TooLarge);
+        }
+    }
+    Ok(())
 }
 
 fn object<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, NoReview> {

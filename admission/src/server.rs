@@ -46,6 +46,8 @@ const LONGEST_REVIEW: usize = 7 << 20;
 const REVIEWS: usize = 4;
 /// Longest review that needs no turn, in bytes: there is room for one on each connection. Most are shorter, and so wait for nobody who is slow.
 const SHORT_REVIEW: u64 = 64 << 10;
+/// The read buffer of a connection and so the longest request head, in bytes. hyper's default is about 400 KiB.
+const READ_BUFFER: usize = 32 << 10;
 /// Longest time for a handshake, and for a whole review: the API server waits no longer.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Longest time between two requests of a connection.
@@ -132,6 +134,7 @@ async fn connection(
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE)
+        .max_buf_size(READ_BUFFER)
         .serve_connection(TokioIo::new(stream), service);
     let mut serving = pin!(serving);
     let served = tokio::select! {
@@ -169,13 +172,17 @@ impl Webhook {
         let judged = timeout(PATIENCE, async {
             let is_short = body.size_hint().upper().is_some_and(|length| length <= SHORT_REVIEW);
             let _turn = if is_short { None } else { Some(self.turns.acquire().await) };
-            let body = Limited::new(body, LONGEST_REVIEW).collect().await.map_err(|error| error.to_string())?;
-            review::answer(&self.site, &body.to_bytes()).map_err(|error| error.to_string())
+            // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
+            let (mut body, mut bytes) = (Limited::new(body, LONGEST_REVIEW), Vec::new());
+            while let Some(frame) = body.frame().await {
+                bytes.extend_from_slice(&frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default());
+            }
+            review::answer(&self.site, &bytes).map_err(|error| review::shorten(&error.to_string()))
         });
         let answer = match judged.await {
             Ok(Ok(answer)) => answer,
             Ok(Err(problem)) => {
-                tracing::warn!(%problem, "a review is not answered");
+                tracing::warn!(?problem, "a review is not answered");
                 return text(StatusCode::BAD_REQUEST, problem);
             }
             Err(_) => return text(StatusCode::REQUEST_TIMEOUT, "the review took too long"),

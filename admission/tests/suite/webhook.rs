@@ -26,6 +26,35 @@ fn what_cannot_be_judged_gets_no_verdict() {
 }
 
 #[test]
+fn rejects_reviews_that_expand_in_memory() {
+    let webhook = Webhook::start();
+    let many = vec![json!({}); 60_000];
+    for pod in [
+        json!({"spec": {"volumes": many}}),
+        json!({"spec": {"containers": [{"name": "\"", "volumeMounts": many}]}}),
+        json!({"spec": "\u{7f}".repeat(2 << 20)}),
+    ] {
+        let (status, response) = webhook.ask("POST", "/validate", &review("", "Pod", &pod).to_string());
+        assert!(status == 400 && response.contains("make the object smaller"), "{status} {response:.200}");
+    }
+    let annotated = json!({"metadata": {"annotations": {"a": "\",{[".repeat(60_000)}}});
+    assert_eq!(webhook.refusal("", "Pod", &annotated), None, "punctuation in a string is not counted");
+}
+
+#[test]
+fn shortens_logged_and_echoed_values() {
+    let webhook = Webhook::start();
+    for field in ["/apiVersion", "/request/uid", "/request/name", "/request/kind/kind", "/request/object/spec"] {
+        let mut body = review("config.aether.io", "EndpointPolicy", &json!({"spec": null}));
+        body["request"]["name"] = "".into();
+        *body.pointer_mut(field).expect("a field") = "é".repeat(100_000).into();
+        assert!(webhook.ask("POST", "/validate", &body.to_string()).1.len() < 4096, "{field}");
+    }
+    wait_for("log of the last review", || webhook.log().contains("invalid type").then_some(()));
+    assert!(webhook.log().len() < 20_000);
+}
+
+#[test]
 fn who_sends_slowly_keeps_no_other_waiting() {
     let webhook = Webhook::start();
     let slow = || {
