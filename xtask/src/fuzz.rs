@@ -117,7 +117,9 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;
     let mut command = Command::new(bins.join(target));
-    command.arg(&corpus).arg(format!("-artifact_prefix={}/", artifacts.display()));
+    // libFuzzer writes to the first directory and only reads the others.
+    let seeds = Some(places::root().join("fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
+    command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
     command.arg(format!("-timeout={TIMEOUT}")).arg(format!("-rss_limit_mb={MEMORY}")).arg("-print_final_stats=1");
     let output = command.output().with_context(|| format!("cannot run {target}"))?;

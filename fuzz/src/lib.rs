@@ -1,0 +1,63 @@
+//! The properties of the fuzz targets that have a seed corpus in `fuzz/seeds`. They live in a library so that
+//! `cargo test` runs the seeds without libFuzzer.
+
+pub mod h2_frames;
+pub mod hpack;
+
+use std::ops::Range;
+
+/// The length of the HTTP/2 client preface.
+const PREFACE: usize = 24;
+const HEADERS: u8 = 1;
+
+/// An HTTP/2 frame, parsed independently of the code under test.
+struct Frame {
+    kind: u8,
+    flags: u8,
+    stream: u32,
+    /// Where the payload is. It may extend beyond the input.
+    payload: Range<usize>,
+}
+
+/// Returns the frames whose header is complete.
+fn frames(bytes: &[u8]) -> impl Iterator<Item = Frame> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let &[l0, l1, l2, kind, flags, s0, s1, s2, s3] = bytes.get(at..)?.first_chunk()?;
+        let payload = at + 9..at + 9 + u32::from_be_bytes([0, l0, l1, l2]) as usize;
+        at = payload.end;
+        Some(Frame { kind, flags, stream: u32::from_be_bytes([s0 & 0x7f, s1, s2, s3]), payload })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    /// Runs each seed as it is, and with each of its first bytes changed.
+    fn run_seeds(target: &str, check: fn(&[u8])) {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds").join(target);
+        let seeds: Vec<_> = directory.read_dir().expect("seeds").map(|entry| entry.expect("a seed").path()).collect();
+        assert!(!seeds.is_empty());
+        for path in seeds {
+            println!("{}", path.display());
+            let seed = std::fs::read(path).expect("readable");
+            check(&seed);
+            for (at, bit) in (0..seed.len().min(128)).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
+                let mut changed = seed.clone();
+                changed[at] ^= bit;
+                check(&changed);
+            }
+        }
+    }
+
+    #[test]
+    fn hpack_seeds() {
+        run_seeds("hpack", crate::hpack::check);
+    }
+
+    #[test]
+    fn h2_frames_seeds() {
+        run_seeds("h2_frames", crate::h2_frames::check);
+    }
+}
