@@ -89,6 +89,8 @@ impl Shared {
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_send_buffer_size(SEND_BUFFER)
+            // Small messages for one slow client must not close the connection. The memory limit bounds them.
+            .data_frame_budget(usize::MAX)
             .max_header_list_size(HEAD_SIZE)
             .handshake(stream);
         let (sender, connection) = starting.await.map_err(|_| Reason::UpstreamClosed)?;

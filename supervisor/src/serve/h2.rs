@@ -107,6 +107,9 @@ fn builder(side: &impl Side) -> Builder {
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buffer_size(SEND_BUFFER)
+        // h2 would close the connection once a few thousand small messages wait for a slow reader. Their memory is
+        // charged to the connection, which applies backpressure instead.
+        .data_frame_budget(usize::MAX)
         .max_header_list_size(u32::try_from(side.bounds().gate.head_bytes).unwrap_or(u32::MAX))
         .max_pending_accept_reset_streams(PENDING_RESETS)
         .max_local_error_reset_streams(Some(LOCAL_RESETS));

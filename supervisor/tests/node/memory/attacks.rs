@@ -2,7 +2,7 @@
 
 use nova_harness::RAW;
 
-use super::wire::{begun, http1, pieces, streams};
+use super::wire::{begun, http1, pieces, streams, tiny_frames};
 
 pub(super) const PLAIN: u16 = 8080;
 pub(super) const RPC: u16 = 50051;
@@ -38,7 +38,7 @@ const fn of_streams(name: &'static str, door: Door, bytes: fn() -> Vec<u8>) -> A
     Attack { name, door, many: 7, bytes }
 }
 
-pub(super) const ATTACKS: [Attack; 18] = [
+pub(super) const ATTACKS: [Attack; 19] = [
     attack("a head without end", OUTSIDE, || {
         [&b"GET /silent HTTP/1.1\r\nHost: a\r\nX: "[..], &[b'y'; 60_000]].concat()
     }),
@@ -55,6 +55,7 @@ pub(super) const ATTACKS: [Attack; 18] = [
     of_streams("streams with bodies that nobody reads", OUTSIDE, || streams("POST", "/silent", 0, 9000)),
     of_streams("streams whose answers nobody reads", OUTSIDE, || streams("GET", "/endless", 0, 0)),
     of_streams("streams with large heads in their answers", OUTSIDE, || streams("GET", "/head", 0, 0)),
+    of_streams("bodies in one-byte frames", OUTSIDE, tiny_frames),
     attack("a head in pieces without end", OUTSIDE, pieces),
     attack("settings and nothing else", OUTSIDE, begun),
     of_streams("calls with large heads", Door::Port(RPC), || streams("POST", "/orders.v1.Orders/Get", 15, 9000)),

@@ -53,3 +53,9 @@ pub(super) fn pieces() -> Vec<u8> {
     let piece = frame(CONTINUATION, 0, 1, &hpack_of(&[("x", &"y".repeat(15_000))]));
     [begun(), frame(HEADERS, END_STREAM, 1, &hpack_of(&head)), piece.repeat(3)].concat()
 }
+
+/// Request bodies that fill the connection window with DATA frames of one byte each.
+pub(super) fn tiny_frames() -> Vec<u8> {
+    let frames: Vec<_> = (1..200).step_by(2).flat_map(|stream| frame(DATA, 0, stream, b"x")).collect();
+    [streams("POST", "/silent", 0, 1), frames.repeat(10_000)].concat()
+}
