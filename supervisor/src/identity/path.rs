@@ -104,7 +104,7 @@ impl<'a> Chain<'a> {
 
     /// Finds a valid path from one of `roots` to the leaf. All calls share one budget.
     pub(super) fn verify<'r>(&self, roots: impl Iterator<Item = Root<'r>>) -> Result<Verified, Error> {
-        let mut error = self.unreadable.clone().unwrap_or(Error::UnknownIssuer);
+        let mut error = Error::UnknownIssuer;
         let is_named =
             |root: &Root<'_>| self.certificates.iter().any(|one| *one.certificate.issuer() == *root.anchor.subject);
         for Root { anchor, certificate } in roots.filter(is_named) {
@@ -114,7 +114,7 @@ impl<'a> Chain<'a> {
                 Err(other) => error = most_specific(error, other),
             }
         }
-        Err(error)
+        Err(self.unreadable.clone().filter(|_| error == Error::UnknownIssuer).unwrap_or(error))
     }
 
     /// Tries each certificate that `issuer` may have signed, the leaf first.
@@ -129,7 +129,7 @@ impl<'a> Chain<'a> {
                 continue;
             }
             let outcome = match self.check_signature(issuer, child, is_leaf) {
-                // Checked after a signature, so that a stranger is not blamed for the expiry of one of our roots.
+                // Checked after a signature, so that an unknown peer is not blamed for the expiry of one of our roots.
                 Ok(()) => match Authority::new(issuer.anchor, issuer.fields, self.usage, times) {
                     Ok(authority) => self.follow(issuer, &authority, child, is_leaf),
                     Err(other) => return Err(most_specific(error, other)),
