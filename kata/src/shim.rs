@@ -56,7 +56,7 @@ impl Place {
         let transport = match self {
             Self::Vsock { cid } => Transport::Vsock(*cid),
             // Nobody ends one direction alone on such a connection.
-            Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), half_close: true },
+            Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), vmm_uid: None, half_close: true },
         };
         Address { transport, port }
     }

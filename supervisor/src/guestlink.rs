@@ -127,8 +127,9 @@ impl LinkPorts {
     fn place<'a>(&self, endpoint: &'a EndpointSpec) -> Place<'a> {
         let transport = match &endpoint.guest.backend {
             Backend::Vsock { cid } => Transport::Vsock(*cid),
-            Backend::Hybrid { file, half_close, .. } => Transport::Hybrid {
+            Backend::Hybrid { file, half_close, vmm_uid } => Transport::Hybrid {
                 socket: self.root.join(endpoint.pod_uid.as_str()).join(file),
+                vmm_uid: Some(vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw())),
                 half_close: *half_close,
             },
             Backend::Uds { file } => return Place::Node(file),
@@ -141,6 +142,12 @@ impl LinkPorts {
 #[must_use]
 pub fn reason(error: &OpenError) -> (Reason, &'static str) {
     match error {
+        // The kernel's own EACCES has an OS error code; the check of the VMM's uid has none.
+        OpenError::Guest(DialError::Transport(error))
+            if error.kind() == std::io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() =>
+        {
+            (Reason::GuestUnreachable, "wrong_peer")
+        }
         OpenError::Guest(DialError::Transport(_) | DialError::Timeout) => (Reason::GuestUnreachable, ""),
         OpenError::Guest(DialError::Status(_)) => (Reason::GuestRefused, ""),
         OpenError::Socket(refusal) => {

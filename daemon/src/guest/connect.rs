@@ -44,6 +44,8 @@ pub enum Transport {
     Hybrid {
         /// Where it is.
         socket: PathBuf,
+        /// The user that must serve the socket. `None` is safe only if the VMM cannot replace `socket` with a symlink.
+        vmm_uid: Option<u32>,
         /// Whether the muxer carries the end of one direction; without, both sides frame what they send.
         half_close: bool,
     },
@@ -116,7 +118,7 @@ pub async fn connect(to: &Address) -> io::Result<UnixStream> {
     }
     match &to.transport {
         Transport::Vsock(cid) => connect_vsock(*cid, to.port).await,
-        Transport::Hybrid { socket, .. } => hybrid::connect(socket, to.port).await,
+        Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, to.port).await,
     }
 }
 

@@ -30,16 +30,23 @@ static ANY: AtomicBool = AtomicBool::new(false);
 /// Opens a connection to `port` of the guest behind the muxer at `path`.
 ///
 /// # Errors
-/// EAGAIN while the guest owes many answers, else those of the handshake.
-pub(super) async fn connect(path: &Path, port: u32) -> io::Result<UnixStream> {
+/// EAGAIN while the guest owes many answers, `PermissionDenied` if `vmm_uid` does not serve the socket, else those of the handshake.
+pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     if ANY.load(Ordering::Relaxed) && lock().get(path).is_some_and(|owed| *owed >= MANY_OWED) {
         return Err(io::Error::from_raw_os_error(nix::libc::EAGAIN));
     }
-    Handshake { path: path.to_owned(), rest: Some(Box::pin(shake_hands(path.to_owned(), port))) }.await
+    Handshake { path: path.to_owned(), rest: Some(Box::pin(shake_hands(path.to_owned(), vmm_uid, port))) }.await
 }
 
-async fn shake_hands(path: PathBuf, port: u32) -> io::Result<UnixStream> {
+async fn shake_hands(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(path).await?;
+    // The VMM can replace its socket with a symlink to one that only we may open. Kata's sockets are symlinks, so those
+    // cannot be refused. Root gets no exception: its sockets are the most valuable targets.
+    let server = stream.peer_cred()?.uid();
+    if let Some(expected) = vmm_uid.filter(|uid| *uid != server) {
+        let problem = format!("the VM's socket is served by uid {server}, not by {expected}; check vmm_uid");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
+    }
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
     // Byte by byte: what follows the line feed belongs to the guest.
     let mut line = Vec::with_capacity(HYBRID_LINE_MAX);
@@ -124,4 +131,30 @@ impl Drop for Owes {
 fn lock() -> MutexGuard<'static, HashMap<PathBuf, usize>> {
     // Every critical section leaves the map whole, also when it ends by a panic.
     OWED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn writes_only_to_the_vmm_user() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (socket, link) = (dir.path().join("other.sock"), dir.path().join("v.sock"));
+        let listener = UnixListener::bind(&socket).expect("bound");
+        std::os::unix::fs::symlink(&socket, &link).expect("a symlink");
+        let own = nix::unistd::geteuid().as_raw();
+        for (vmm_uid, expected) in [(own + 1, ""), (own, "CONNECT 15080\n")] {
+            let serve = async {
+                let (mut stream, mut received) = (listener.accept().await.expect("a client").0, String::new());
+                stream.shutdown().await.expect("shut down");
+                stream.read_to_string(&mut received).await.expect("read");
+                received
+            };
+            let (_, received) = tokio::join!(connect(&link, Some(vmm_uid), 15080), serve);
+            assert_eq!(received, expected);
+        }
+    }
 }
