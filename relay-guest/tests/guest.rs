@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tempfile::TempDir;
 
-use crate::common::{Host, PATIENCE, free_port, test_name};
+use crate::common::{Host, PATIENCE, free_port, read_exact, test_name};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 /// Nobody has it; the test answers for it.
@@ -138,6 +139,30 @@ fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
         let (hello, line) = told.recv_timeout(PATIENCE).expect("a connection");
         assert_eq!((hello.kind, hello.target.as_str()), (kind, target));
         assert_eq!(line, format!("GET /{name} HTTP/1.1\r\n"));
+    }
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn callers_reach_every_bind_address_without_looking_local() {
+    let addresses = [(Ipv4Addr::UNSPECIFIED, 8001), (WORKLOAD, 8002), (Ipv4Addr::LOCALHOST, 8003)];
+    if std::env::var_os(APP).is_none() {
+        let myself = std::env::current_exe().expect("the test binary").display().to_string();
+        let mut guest = Guest::new(&[&myself, "--exact", &test_name(), "--include-ignored"]);
+        guest.config["env"][APP] = "1".into();
+        guest.config["ingress"] = addresses.iter().map(|(_, port)| json!({"tcp": port})).collect();
+        let output = guest.run();
+        return assert!(output.status.success() && said(&output).0.contains("1 passed"), "{output:?}");
+    }
+    // Inside the guest, this process plays both the app and the host.
+    let link = PathBuf::from(std::env::var_os("DIR").expect("set")).join("guest_15080");
+    for (ip, port) in addresses {
+        let app = TcpListener::bind((ip, port)).expect("bound");
+        let mut host = UnixStream::connect(&link).expect("the relay listens");
+        let hello = Hello { kind: Kind::Tcp, framed: false, token: [0xa5; 16], target: port.to_string() };
+        host.write_all(&hello.encode().expect("valid")).expect("written");
+        assert_eq!(read_exact(&host, 1), [0], "status for an app on {ip}");
+        assert_eq!(app.accept().expect("a caller").1.ip(), Ipv4Addr::new(192, 0, 0, 8));
     }
 }
 

@@ -136,7 +136,7 @@ fn where_nothing_is_intercepted_nothing_changes_for_the_app() {
     let output = guest.run();
     let (seen, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert!(!seen.contains("SSL_CERT_FILE") && seen.contains("JAVA_TOOL_OPTIONS=-Xmx1g"), "{seen}");
+    assert!(!seen.contains("SSL_CERT_FILE") && !seen.contains("trustStore"), "{seen}");
     assert!(!said.contains("did not say in time"), "{said}");
     assert!(!guest.path("trust").exists());
 }
@@ -269,4 +269,42 @@ fn what_comes_for_an_app_that_was_started_without_a_ca_is_not_called_installed()
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     assert!(said.contains("start this guest anew"), "{said}");
     assert!(!guest.path("trust").exists());
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces and a system CA bundle"]
+fn system_bundle_follows_the_ca_only_inside_the_guest() {
+    const SYSTEM: &str = "/etc/ssl/certs/ca-certificates.crt";
+    let before = fs::read_to_string(SYSTEM).expect("this test needs a system CA bundle");
+    let script = format!(
+        "grep -qx AQID {SYSTEM} || exit 1; touch $DIR/started
+         for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM}; sleep 0.01; done; exit 2"
+    );
+    let guest = Guest::new(&script, &[15001]);
+    let started = guest.path("started");
+    guest.converse(15001, move |_, instance| {
+        instance.say(CA);
+        instance.hear();
+        eventually("the app has started", || started.exists().then_some(()));
+        instance.say(OTHER);
+        while instance.hear().is_some() {}
+    });
+    // The outer shell stands in for a host that shares its mount namespace with nova-init.
+    let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM}");
+    let mut command = Command::new("unshare");
+    command.args([
+        "-Urnm",
+        "--propagation=shared",
+        "sh",
+        "-c",
+        &host,
+        "sh",
+        env!("CARGO_BIN_EXE_nova-init"),
+        "--config",
+    ]);
+    let output = command.arg(guest.path("guest.json")).output().expect("unshare must start");
+    assert!(output.status.success(), "{:?}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    let seen = String::from_utf8_lossy(&output.stdout);
+    assert!(seen.ends_with(OTHER) && !seen.contains(CA));
+    assert_eq!(seen.matches("BEGIN CERT").count(), before.matches("BEGIN CERT").count() + 1);
 }

@@ -264,6 +264,7 @@ impl GuestConfig {
             max_connections: self.max_connections,
             egress_sockets: self.egress_sockets(),
             ping_from: self.icmp.then_some(self.workload_ip),
+            workload_ip: Some(self.workload_ip),
         }
     }
 }

@@ -8,12 +8,18 @@ use std::path::Path;
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
-use rtnetlink::{Handle, LinkUnspec, new_connection};
+use rtnetlink::packet_route::route::{RouteScope, RouteType};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
+
+use crate::relay::config::CALLER_IP;
 
 /// Every interface's switch and the one that new interfaces inherit.
 const IPV6_SWITCHES: [&str; 2] =
     ["/proc/sys/net/ipv6/conf/all/disable_ipv6", "/proc/sys/net/ipv6/conf/default/disable_ipv6"];
 const LOWEST_FREE_PORT: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
+const REUSE_TIME_WAIT: &str = "/proc/sys/net/ipv4/tcp_tw_reuse";
+/// `RT_TABLE_LOCAL`
+const LOCAL_TABLE: u32 = 255;
 
 /// Why the guest has no network.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +72,8 @@ pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<
     connection.abort();
     done?;
     disable_ipv6()?;
+    // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections a second.
+    write(REUSE_TIME_WAIT, "1")?;
     if let Some(port) = lowest_port {
         write(LOWEST_FREE_PORT, &port.to_string())?;
     }
@@ -82,7 +90,11 @@ async fn prepare_with(handle: &Handle, workload_ip: Ipv4Addr) -> Result<(), NetE
     let up = LinkUnspec::new_with_index(lo).up().build();
     handle.link().set(up).execute().await.map_err(kernel("bring lo up"))?;
     let add = handle.address().add(lo, workload_ip.into(), 32).replace();
-    add.execute().await.map_err(kernel(&format!("add {workload_ip}/32 to lo")))
+    add.execute().await.map_err(kernel(&format!("add {workload_ip}/32 to lo")))?;
+    // A local route rather than an address, so that apps do not count it among their own, as PostgreSQL's `samehost` would.
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(CALLER_IP, 32).output_interface(lo);
+    let route = route.table_id(LOCAL_TABLE).kind(RouteType::Local).scope(RouteScope::Host).build();
+    handle.route().add(route).replace().execute().await.map_err(kernel(&format!("add a local route for {CALLER_IP}")))
 }
 
 /// Kernels with built-in tunnels have devices that are down and lead nowhere; those are harmless without CAP_NET_ADMIN.

@@ -18,6 +18,8 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 /// Names the egress socket that is the proxy; the others are beside it.
 const EGRESS_SOCKET: &str = "NOVA_EGRESS_SOCKET";
+/// Options that every JVM reads.
+const JAVA: &str = "JAVA_TOOL_OPTIONS";
 /// Who is who in the image.
 const USERS: &str = "/etc/passwd";
 
@@ -59,9 +61,16 @@ pub fn environment(config: &GuestConfig, trust: Option<&Trust>) -> BTreeMap<Stri
         ("https_proxy", http.clone()),
         // Not as SOCKS, which the port speaks too: httpx of Python makes no client at all where it cannot speak that.
         ("ALL_PROXY", http.clone()),
+        ("all_proxy", http.clone()),
         // aiohttp of Python takes no other for WebSockets.
         ("WS_PROXY", http.clone()),
-        ("WSS_PROXY", http),
+        ("WSS_PROXY", http.clone()),
+        // Yarn 2 and later read only their own variables.
+        ("YARN_HTTP_PROXY", http.clone()),
+        ("YARN_HTTPS_PROXY", http),
+        // Node.js (22.21 and later) and Perl's LWP read the standard ones only when asked to.
+        ("NODE_USE_ENV_PROXY", "1".to_owned()),
+        ("PERL_LWP_ENV_PROXY", "1".to_owned()),
         ("NO_PROXY", past_the_proxy.clone()),
         ("no_proxy", past_the_proxy),
         ("NOVA_WORKLOAD_IP", config.workload_ip.to_string()),
@@ -70,9 +79,21 @@ pub fn environment(config: &GuestConfig, trust: Option<&Trust>) -> BTreeMap<Stri
     let socket = config.proxy_socket().map(|path| (EGRESS_SOCKET.to_owned(), path.display().to_string()));
     let mut all: BTreeMap<_, _> = ours.chain(socket).chain(config.env.clone()).collect();
     if let Some(trust) = trust {
-        trust.add_to(&mut all, &config.env);
+        trust.add_to(&mut all);
     }
+    // The JVM uses the last value of a property, so the configured options win.
+    let java = [Some(java_proxy_options(config)), trust.map(Trust::java_options), config.env.get(JAVA).cloned()];
+    all.insert(JAVA.to_owned(), java.into_iter().flatten().collect::<Vec<_>>().join(" "));
     all
+}
+
+/// Returns the system properties that select the proxy: the JVM ignores the usual variables.
+fn java_proxy_options(config: &GuestConfig) -> String {
+    let (port, own) = (config.proxy_port, config.workload_ip);
+    format!(
+        "-Dhttp.proxyHost=127.0.0.1 -Dhttp.proxyPort={port} -Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort={port} \
+         -Dhttp.nonProxyHosts=localhost|127.*|{own} -Daether.connector.http.useSystemProperties=true"
+    )
 }
 
 /// The home of a user, or `/`, as container runtimes say it.
@@ -102,6 +123,13 @@ mod tests {
         assert_eq!(environment["K"], "V");
         assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "there is none");
         assert!(!environment.values().any(|value| value.contains("000102030405")), "the token must not be there");
+    }
+
+    #[test]
+    fn configured_java_options_come_last() {
+        let config = GuestConfig { env: [(JAVA.to_owned(), "-Xmx1g".to_owned())].into(), ..sample() };
+        let options = &environment(&config, None)[JAVA];
+        assert!(options.contains("-Dhttps.proxyPort=3128 ") && options.ends_with(" -Xmx1g"), "{options}");
     }
 
     #[test]

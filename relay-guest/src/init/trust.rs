@@ -5,6 +5,7 @@
 //! hello Trust --> supervisor: PEM --> <trust_dir>/ca.pem          the CAs alone         Node, Deno: they keep their own roots
 //!            <-- installed            <trust_dir>/bundle.pem      the image's and them  OpenSSL, Python, curl, git, ...
 //!                                     <trust_dir>/truststore.p12  the same              Java
+//!                                     <trust_dir>/system.pem      mounted over the image's bundle, for GnuTLS and others
 //! ```
 //! Where the supervisor intercepts nothing when the app starts, nothing is written and no variable is set. In a microVM the
 //! folder is a file system of its own that is read-only but for the moments in which its files are replaced.
@@ -43,10 +44,8 @@ const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 /// What names the roots of an image that keeps them elsewhere.
 const ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
-/// The options that every JVM reads.
-const JAVA: &str = "JAVA_TOOL_OPTIONS";
 /// Programs that use this file instead of their own roots.
-const BUNDLE_VARIABLES: [&str; 9] = [
+const BUNDLE_VARIABLES: [&str; 14] = [
     ROOTS_VARIABLE,
     "CURL_CA_BUNDLE",
     "REQUESTS_CA_BUNDLE",
@@ -56,6 +55,11 @@ const BUNDLE_VARIABLES: [&str; 9] = [
     "CARGO_HTTP_CAINFO",
     "npm_config_cafile",
     "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
+    "HTTPLIB2_CA_CERTS",
+    "PERL_LWP_SSL_CA_FILE",
+    "NIX_SSL_CERT_FILE",
+    "HEX_CACERTS_PATH",
+    "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE",
 ];
 /// Programs that use this file beside their own roots.
 const CA_VARIABLES: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
@@ -87,8 +91,16 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<Trust>, Option<
         );
     }
     if !keeper.all().is_empty() {
-        keeper.place = Some(Place::new(dir.clone(), roots(config).unwrap_or_default(), config.is_guest_init));
-        keeper.install()?;
+        // A service shares no mounts with the containers of its guest.
+        let system = ROOTS.map(Path::new).into_iter().filter(|_| !config.is_service());
+        let place = Place::new(dir.clone(), roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
+        place.install(&keeper.all())?;
+        if let Err(error) = place.mount_system_bundle() {
+            eprintln!(
+                "nova-init: failed to mount over the system CA bundle, so wget and apt will not trust the interception CA: {error}"
+            );
+        }
+        keeper.place = Some(place);
     }
     let has_place = keeper.place.is_some();
     first.into_iter().for_each(|said| said.answer(has_place));
@@ -153,18 +165,21 @@ fn report(error: &io::Error) {
 }
 
 impl Trust {
-    /// Adds our variables to those of the configuration, which win. Options of Java are joined, and there the last wins.
-    pub fn add_to(&self, variables: &mut BTreeMap<String, String>, configured: &BTreeMap<String, String>) {
+    /// Adds the variables that name the trust files, except those that are set already.
+    pub fn add_to(&self, variables: &mut BTreeMap<String, String>) {
         let file = |name| self.dir.join(name).display().to_string();
         let bundle = BUNDLE_VARIABLES.map(|variable| (variable, file("bundle.pem")));
         let ca = CA_VARIABLES.map(|variable| (variable, file("ca.pem")));
         for (variable, value) in bundle.into_iter().chain(ca) {
             variables.entry(variable.to_owned()).or_insert(value);
         }
-        let ours =
-            format!("-Djavax.net.ssl.trustStore={} -Djavax.net.ssl.trustStoreType=PKCS12", file("truststore.p12"));
-        let java = configured.get(JAVA).map_or_else(|| ours.clone(), |theirs| format!("{ours} {theirs}"));
-        variables.insert(JAVA.to_owned(), java);
+    }
+
+    /// Returns the system properties that select the trust store.
+    #[must_use]
+    pub fn java_options(&self) -> String {
+        let store = self.dir.join("truststore.p12");
+        format!("-Djavax.net.ssl.trustStore={} -Djavax.net.ssl.trustStoreType=PKCS12", store.display())
     }
 }
 
@@ -191,23 +206,13 @@ mod tests {
     use super::*;
     use crate::init::config::tests::sample;
 
-    fn added(configured: &[(&str, &str)]) -> BTreeMap<String, String> {
-        let configured: BTreeMap<_, _> =
-            configured.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let mut variables = configured.clone();
-        Trust { dir: "/run/nova/trust".into() }.add_to(&mut variables, &configured);
-        variables
-    }
-
     #[test]
-    fn what_the_app_was_given_on_purpose_stays() {
-        let variables = added(&[("SSL_CERT_FILE", "/own.pem"), ("JAVA_TOOL_OPTIONS", "-Xmx1g")]);
+    fn keeps_configured_variables() {
+        let mut variables = BTreeMap::from([("SSL_CERT_FILE".to_owned(), "/own.pem".to_owned())]);
+        Trust { dir: "/run/nova/trust".into() }.add_to(&mut variables);
         assert_eq!(variables["SSL_CERT_FILE"], "/own.pem");
         assert_eq!(variables["REQUESTS_CA_BUNDLE"], "/run/nova/trust/bundle.pem");
         assert_eq!(variables["NODE_EXTRA_CA_CERTS"], "/run/nova/trust/ca.pem");
-        let java = &variables["JAVA_TOOL_OPTIONS"];
-        assert!(java.starts_with("-Djavax.net.ssl.trustStore=/run/nova/trust/truststore.p12 "), "{java}");
-        assert!(java.ends_with(" -Xmx1g"), "{java}");
         assert!(!variables.contains_key("SSL_CERT_DIR"));
     }
 

@@ -16,6 +16,10 @@ use crate::config::{
 /// Longest configuration that is read, in bytes.
 const LONGEST: u64 = 1 << 20;
 
+/// Source address of inbound connections as the app sees them: the IPv4 dummy address (RFC 7600). Apps grant privileges
+/// to loopback, to their own address and to private ranges, and this is none of them.
+pub const CALLER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+
 /// What the relay carries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -51,6 +55,9 @@ pub struct RelayConfig {
     /// The workload's address, if nova-init hands over the device that the app's pings go to.
     #[serde(default)]
     pub ping_from: Option<Ipv4Addr>,
+    /// The workload's address, once nova-init has set up it and [`CALLER_IP`]. Without it the app is dialled over loopback.
+    #[serde(default)]
+    pub workload_ip: Option<Ipv4Addr>,
 }
 
 /// Why there is no configuration.

@@ -9,16 +9,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use nova_proto::framed::Channel;
 use nova_proto::hello::{HEAD_LEN, Hello, Kind, Status, parse_head};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::budget::{Budget, Place};
-use super::config::RelayConfig;
+use super::config::{CALLER_IP, RelayConfig};
 use super::copy::copy;
 use super::link::{LinkListener, connect_unix};
 use super::outbound::ACCEPT_PAUSE;
@@ -41,6 +42,7 @@ pub struct Targets {
     token: BootToken,
     ingress: Vec<Ingress>,
     socket_dir: PathBuf,
+    workload_ip: Option<Ipv4Addr>,
     /// Whether the log says that a socket of the app is closed to the relay: health checks would fill it.
     has_told: AtomicBool,
 }
@@ -53,6 +55,7 @@ impl Targets {
             token: config.boot_token,
             ingress: config.ingress.clone(),
             socket_dir: config.socket_dir.clone(),
+            workload_ip: config.workload_ip,
             has_told: AtomicBool::new(false),
         }
     }
@@ -125,7 +128,7 @@ async fn connect(targets: &Targets, hello: &Hello, budget: &Budget) -> Result<(S
     let connected = timeout(CONNECT_DEADLINE, async {
         let place = budget.inbound().await;
         let app = match declared {
-            Ingress::Tcp(port) => connect_tcp(*port).await.map(Stream::Tcp),
+            Ingress::Tcp(port) => connect_app(targets.workload_ip, *port).await.map(Stream::Tcp),
             Ingress::Socket(name) => connect_unix(&targets.socket_dir.join(name)).await.map(Stream::Unix),
         };
         app.map(|app| (app, place))
@@ -144,9 +147,26 @@ fn is_named(ingress: &Ingress, hello: &Hello) -> bool {
     }
 }
 
-async fn connect_tcp(port: u16) -> io::Result<TcpStream> {
+/// Connects to the app on the workload's address, which includes a wildcard bind, or else on loopback.
+async fn connect_app(workload_ip: Option<Ipv4Addr>, port: u16) -> io::Result<TcpStream> {
+    let Some(workload_ip) = workload_ip else {
+        return connect_tcp(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, port).await;
+    };
+    match connect_tcp(CALLER_IP, workload_ip, port).await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            connect_tcp(CALLER_IP, Ipv4Addr::LOCALHOST, port).await
+        }
+        connected => connected,
+    }
+}
+
+async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
     let tcp = loop {
-        if let Ok(connected) = timeout(ATTEMPT, TcpStream::connect((Ipv4Addr::LOCALHOST, port))).await {
+        let socket = TcpSocket::new_v4()?;
+        // Leaves the choice of the port to connect(2), which can reuse ports in TIME_WAIT.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+        socket.bind((from, 0).into())?;
+        if let Ok(connected) = timeout(ATTEMPT, socket.connect((to, port).into())).await {
             break connected?;
         }
     };

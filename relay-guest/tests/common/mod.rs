@@ -116,6 +116,7 @@ impl Guest {
             max_connections: 900,
             egress_sockets: Vec::new(),
             ping_from: None,
+            workload_ip: None,
         };
         change(&mut config);
         Self { config, handed: Handed::default(), app, is_confined: false, dir, relay: None }

@@ -1,17 +1,21 @@
 //! The folder in which the app's programs find what to trust.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
-use super::store;
+use super::{certificates_in, store};
 use crate::init::folders::make_readable;
 
 const CLOSED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const TMPFS: Option<&str> = Some("tmpfs");
+const SYSTEM: &str = "system.pem";
 
 /// Where the files are, and what else is in them.
 #[derive(Debug)]
@@ -20,11 +24,34 @@ pub(super) struct Place {
     /// The image's, read before the app started: by now it might have put anything there.
     roots: Vec<u8>,
     is_machine: bool,
+    /// The image's CA bundles, with symlinks resolved, and the certificates in the first of them.
+    system_paths: BTreeSet<PathBuf>,
+    system_roots: Vec<u8>,
 }
 
 impl Place {
     pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_machine: bool) -> Self {
-        Self { dir, roots, is_machine }
+        Self { dir, roots, is_machine, system_paths: BTreeSet::new(), system_roots: Vec::new() }
+    }
+
+    /// Also maintains a replacement for those of the CA `bundles` that exist.
+    pub(super) fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
+        let paths: Vec<PathBuf> = bundles.filter_map(|path| path.canonicalize().ok()).collect();
+        let system_roots = paths.iter().find_map(|path| certificates_in(path)).unwrap_or_default();
+        Self { system_paths: paths.into_iter().collect(), system_roots, ..self }
+    }
+
+    /// Bind-mounts the replacement over the image's bundles, for programs that read no variable. Call it once, after
+    /// [`Self::install`] and on the thread that starts the app.
+    pub(super) fn mount_system_bundle(&self) -> io::Result<()> {
+        const NONE: Option<&str> = None;
+        if !self.is_machine && !self.system_paths.is_empty() {
+            // A process guest may share its mounts with the host, which must never trust the pod's CA.
+            unshare(CloneFlags::CLONE_NEWNS)?;
+            mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
+        }
+        let source = self.dir.join(SYSTEM);
+        Ok(self.system_paths.iter().try_for_each(|path| mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE))?)
     }
 
     /// Writes or replaces the files, each in one step: whoever reads one has the old or the new.
@@ -46,8 +73,22 @@ impl Place {
         let bundle = [ca.as_bytes(), b"\n", &self.roots].concat();
         self.write("ca.pem", ca.as_bytes())?;
         self.write("truststore.p12", &store::pkcs12(&bundle))?;
+        if !self.system_paths.is_empty() {
+            self.write_system_bundle(ca)?;
+        }
         // Last: whoever waits for the bundle finds the others, too.
         self.write("bundle.pem", &bundle)
+    }
+
+    /// Overwrites in place, because the bind mounts pin the inode. The roots come first and never change.
+    fn write_system_bundle(&self, ca: &str) -> io::Result<()> {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(false).custom_flags(OFlag::O_NOFOLLOW.bits());
+        let mut file = options.open(self.dir.join(SYSTEM))?;
+        file.set_permissions(fs::Permissions::from_mode(0o644))?;
+        let bundle = [&self.system_roots, ca.as_bytes()].concat();
+        file.write_all(&bundle)?;
+        file.set_len(bundle.len() as u64)
     }
 
     /// For everybody to read and nobody to write.
