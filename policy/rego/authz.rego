@@ -152,7 +152,10 @@ l7_ok(rule) if {
 # What servers read in two ways in the path, as the options of rules that accept it: an escaped slash, which a canonical path
 # spells in this one way, and what the input lists with its other readings. A rule that does not say so matches no such path.
 ambiguous := array.concat(
-	["encoded_slash" | path := input.path; contains(path, "%2F")],
+	array.concat(
+		["literal_paths" | input.readings.literal_paths],
+		["encoded_slash" | path := input.path; contains(path, "%2F")],
+	),
 	[option | some option in ["encoded_percent", "empty_segments"]; input.readings[option]],
 )
 
@@ -178,7 +181,12 @@ upgrade_ok(_) if object.get(input, "upgrade", "") == ""
 
 upgrade_ok(rule) if rule.upgrade[input.upgrade]
 
-method_ok(rule) if rule.methods[input.method]
+# The server may execute either method of a request with an override. One rule must allow both, so that the request
+# cannot combine the credential of one rule with the method of another.
+method_ok(rule) if {
+	rule.methods[input.method]
+	rule.methods[object.get(input, "method_override", input.method)]
+}
 
 method_ok(rule) if rule.methods["*"]
 
@@ -251,6 +259,7 @@ unaccepted := array.concat(
 )
 
 reasons := {
+	"literal_paths": "bad_path",
 	"encoded_slash": "escaped_slash",
 	"encoded_percent": "escaped_percent",
 	"empty_segments": "empty_segment",

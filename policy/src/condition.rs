@@ -80,6 +80,9 @@ pub struct RuleEntry {
     /// The same for an empty segment.
     #[serde(skip_serializing_if = "Not::not")]
     pub empty_segments: bool,
+    /// The server treats paths as opaque keys, so requests that only [`crate::path::CanonicalPath::literal`] parses match too.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub literal_paths: bool,
     /// Audit mode.
     #[serde(skip_serializing_if = "Not::not")]
     pub audit: bool,

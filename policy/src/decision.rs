@@ -40,6 +40,7 @@ impl Decision {
 impl From<Ambiguity> for DecisionReason {
     fn from(ambiguity: Ambiguity) -> Self {
         match ambiguity {
+            Ambiguity::Literal => Self::BadPath,
             Ambiguity::EscapedSlash => Self::EscapedSlash,
             Ambiguity::EscapedPercent => Self::EscapedPercent,
             Ambiguity::EmptySegment => Self::EmptySegment,
@@ -68,6 +69,8 @@ pub enum DecisionReason {
     EscapedPercent,
     /// The same for an empty segment.
     EmptySegment,
+    /// The path is valid only as a literal key, and no rule of the pair has `literal_paths`.
+    BadPath,
     /// The pair has only rules with an `http` block; uninspected bytes need one without.
     NeedsOpaqueGrant,
     /// The engine failed, ran out of its budget, or answered something that is not a decision.
@@ -87,6 +90,7 @@ impl DecisionReason {
             Self::EscapedSlash => "escaped_slash",
             Self::EscapedPercent => "escaped_percent",
             Self::EmptySegment => "empty_segment",
+            Self::BadPath => "bad_path",
             Self::NeedsOpaqueGrant => "needs_opaque_grant",
             Self::EngineError => "engine_error",
         }
@@ -108,6 +112,7 @@ impl DecisionReason {
             Self::EscapedSlash,
             Self::EscapedPercent,
             Self::EmptySegment,
+            Self::BadPath,
             Self::NeedsOpaqueGrant,
         ]
         .into_iter()

@@ -198,6 +198,9 @@ fn hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
                 shown.join(" and ")
             )
         }
+        (Reason::BadPath, _) => {
+            "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
+        }
         (Reason::NeedsOpaqueGrant, _) => "uninspected bytes need a rule of the pair without an http block".to_owned(),
         _ => String::new(),
     }

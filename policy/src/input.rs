@@ -124,6 +124,8 @@ struct Fields {
     #[serde(skip_serializing_if = "Option::is_none")]
     method: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    method_override: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     path: Option<Arc<str>>,
     /// They follow from the path: what is read back is not believed.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "check::ignored")]
@@ -246,8 +248,17 @@ impl Input {
     /// The same pair, asked whether it may talk at all.
     #[must_use]
     pub fn connect(&self) -> Self {
-        let (method, path, readings) = (None, None, None);
-        Self(Fields { phase: Phase::Connect, method, path, readings, jwt: None, upgrade: None, ..self.0.clone() })
+        let (method, method_override, path, readings) = (None, None, None, None);
+        Self(Fields {
+            phase: Phase::Connect,
+            method,
+            method_override,
+            path,
+            readings,
+            jwt: None,
+            upgrade: None,
+            ..self.0.clone()
+        })
     }
 
     /// The same request without what it brings along, asked by a supervisor that can do nothing special.
@@ -270,6 +281,16 @@ impl Input {
     pub fn with_upgrade(self, protocol: impl Into<Arc<str>>) -> Self {
         let protocol = Some(protocol.into()).filter(|protocol| !protocol.is_empty());
         if self.0.phase == Phase::Request { self.with(|fields| fields.upgrade = protocol) } else { self }
+    }
+
+    /// Adds the method that the server may execute instead of the request's own. Has no effect outside the request phase.
+    #[must_use]
+    pub fn with_method_override(self, method: Option<&str>) -> Self {
+        if self.0.phase == Phase::Request {
+            self.with(|fields| fields.method_override = method.map(Arc::from))
+        } else {
+            self
+        }
     }
 
     /// The same, asked by a supervisor that can do what some rules need. Without it, those rules grant nothing.
@@ -334,7 +355,7 @@ impl Input {
     }
 
     /// JSON names of the text fields, in the order of [`Input::texts`].
-    pub(crate) const TEXTS: [&'static str; 12] = [
+    pub(crate) const TEXTS: [&'static str; 13] = [
         "source",
         "target",
         "port",
@@ -345,12 +366,13 @@ impl Input {
         "dest_host",
         "icmp",
         "method",
+        "method_override",
         "path",
         "upgrade",
     ];
 
     /// The text fields. `dest_port` is a number and has its own accessor; see also [`Input::structures`].
-    pub(crate) fn texts(&self) -> [Option<&Arc<str>>; 12] {
+    pub(crate) fn texts(&self) -> [Option<&Arc<str>>; 13] {
         [
             self.0.source.as_ref(),
             self.0.target.as_ref(),
@@ -362,6 +384,7 @@ impl Input {
             self.0.dest_host.as_ref().map(Host::text),
             self.0.icmp.as_ref(),
             self.0.method.as_ref(),
+            self.0.method_override.as_ref(),
             self.0.path.as_ref(),
             self.0.upgrade.as_ref(),
         ]
@@ -465,6 +488,12 @@ impl Input {
         self.0.method.as_deref()
     }
 
+    /// Returns the method that a header or query parameter asks the server to execute instead.
+    #[must_use]
+    pub fn method_override(&self) -> Option<&str> {
+        self.0.method_override.as_deref()
+    }
+
     /// Canonical path of a request.
     #[must_use]
     pub fn path(&self) -> Option<&str> {
@@ -495,6 +524,7 @@ impl Fields {
             dest_port: None,
             icmp: None,
             method: None,
+            method_override: None,
             path: None,
             readings: None,
             upgrade: None,

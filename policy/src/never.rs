@@ -9,16 +9,17 @@ use thiserror::Error;
 /// send back what the request held, credentials too.
 const METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 
+/// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
+const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
+
 /// Why no rule is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Never {
     /// A method that is never carried.
     #[error("CONNECT, TRACE and TRACK are refused whatever the rules say, before they are asked")]
     Method,
-    /// The query asks an app to act on another method than the one that is decided.
-    #[error(
-        "a parameter of the query asks for another method than the one that is decided, and is refused whatever the rules say"
-    )]
+    /// A method override names an unknown method, or several.
+    #[error("a method override (x-http-method-override, _method) must name one of {}, whatever the rules say", OVERRIDABLE.join(", "))]
     Override,
 }
 
@@ -41,20 +42,31 @@ pub fn check(method: &str, query: Option<&str>) -> Result<(), Never> {
     if METHODS.iter().any(|never| method.eq_ignore_ascii_case(never)) {
         return Err(Never::Method);
     }
-    if overriding(method, query.unwrap_or_default()).is_some() { Err(Never::Override) } else { Ok(()) }
+    method_override(method, [], query.unwrap_or_default()).map(drop)
 }
 
-/// The name of the parameter of a query that asks for another method than `method`, as it is written there.
-#[must_use]
-pub fn overriding<'q>(method: &str, query: &'q str) -> Option<&'q str> {
-    query.split(['&', ';']).find_map(|parameter| {
+/// Returns the method, in upper case, that a framework may execute instead of `method`. It is named by the values of
+/// the [override headers](is_override) or by a query parameter such as `_method`.
+///
+/// # Errors
+/// Returns [`Never::Override`] if the overrides disagree, or one names an unknown method.
+pub fn method_override<'a>(
+    method: &str,
+    headers: impl IntoIterator<Item = &'a [u8]>,
+    query: &str,
+) -> Result<Option<&'static str>, Never> {
+    let parameters = query.split(['&', ';']).filter_map(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        let named = decoded(name).to_ascii_lowercase();
+        let name = decoded(name).to_ascii_lowercase();
         // PHP passes over spaces in front, and reads no further than a NUL.
-        let named = named.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
-        let is_override = is_override_parameter(&Spelling::of(named));
-        (is_override && !decoded(value).eq_ignore_ascii_case(method)).then_some(name)
-    })
+        let name = name.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
+        is_override_parameter(&Spelling::of(name)).then(|| decoded(value))
+    });
+    let values = headers.into_iter().map(|value| String::from_utf8_lossy(value).into_owned()).chain(parameters);
+    let mut others = values.filter(|value| !value.eq_ignore_ascii_case(method));
+    let Some(other) = others.next() else { return Ok(None) };
+    let known = OVERRIDABLE.into_iter().find(|known| other.eq_ignore_ascii_case(known));
+    known.filter(|known| others.all(|value| value.eq_ignore_ascii_case(known))).map(Some).ok_or(Never::Override)
 }
 
 /// A name in lower case with everything but letters and digits as `-`: CGI, WSGI, Rack and PHP make one variable of `-` and
@@ -106,44 +118,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn methods_and_overrides_are_refused_in_every_spelling() {
-        for (method, query, want) in [
-            ("TRACE", None, Err(Never::Method)),
-            ("track", None, Err(Never::Method)),
-            ("Connect", None, Err(Never::Method)),
-            ("GET", Some("_method=DELETE"), Err(Never::Override)),
-            ("GET", Some("a=1&%5Fmethod"), Err(Never::Override)),
-            ("GET", Some("a;$httpMethod=PUT"), Err(Never::Override)),
-            ("GET", Some("X-HTTP-Method-Override=PUT"), Err(Never::Override)),
-            ("GET", Some("_method=GET&_method=PUT"), Err(Never::Override)),
-            ("POST", Some("+_method=DELETE"), Err(Never::Override)),
-            ("POST", Some("a=1&%20+.method=DELETE"), Err(Never::Override)),
-            ("POST", Some("_method%00x=DELETE"), Err(Never::Override)),
-            ("GET", Some("_method=GET&x-http-method=%67et"), Ok(())),
-            ("GET", Some("method=1&a=_method"), Ok(())),
-            ("GET", None, Ok(())),
-        ] {
-            assert_eq!(check(method, query), want, "{method} {query:?}");
+    fn rejects_methods_in_any_case() {
+        for method in ["TRACE", "track", "Connect"] {
+            assert_eq!(check(method, None), Err(Never::Method));
         }
     }
 
     #[test]
-    fn a_parameter_asks_for_another_method_in_every_spelling() {
+    fn finds_override_in_every_spelling() {
         for query in [
             "_method=PUT",
-            "a&_METHOD=PUT",
-            "a;_method",
-            "%5Fmethod=PUT",
-            ".method=PUT",
+            "a&_METHOD=put",
+            "%5Fmethod=%50UT",
+            "a=1&%20+.method=PUT",
+            "_method%00x=PUT",
             "_HttpMethod=PUT",
-            "$httpMethod=PUT",
+            "a;$httpMethod=PUT",
             "X-HTTP-Method-Override=PUT",
+            "_method=GET&_method=PUT&_method=PUT",
         ] {
-            assert!(overriding("GET", query).is_some(), "{query}");
+            assert_eq!(method_override("GET", [], query), Ok(Some("PUT")), "{query}");
         }
-        for query in ["", "method=PUT", "my_method=PUT", "a=_method", "_methods=PUT", "%255Fmethod=PUT", "%5", "%zz=%"]
-        {
-            assert!(overriding("GET", query).is_none(), "{query}");
+        for query in ["", "_method=get", "method=PUT", "my_method=PUT", "a=_method", "%255Fmethod=PUT", "%5", "%zz=%"] {
+            assert_eq!(method_override("GET", [], query), Ok(None), "{query}");
+        }
+    }
+
+    #[test]
+    fn rejects_ambiguous_override() {
+        for (header, query) in [
+            ("PUT", "_method=DELETE"),
+            ("PUT, DELETE", ""),
+            ("", ""),
+            ("trace", ""),
+            ("GET", "_method"),
+            ("PUT", "_method=+PUT"),
+        ] {
+            assert_eq!(method_override("GET", [header.as_bytes()], query), Err(Never::Override), "{header} {query}");
         }
     }
 }

@@ -119,7 +119,9 @@ impl FromStr for Pair {
                 never::check(method, target.split_once('?').map(|(_, query)| query))?;
                 let path = match *target {
                     "*" => CanonicalPath::asterisk(),
-                    target => CanonicalPath::parse(target.as_bytes()).map_err(PairError::Path)?,
+                    target => CanonicalPath::parse(target.as_bytes())
+                        .or_else(|error| CanonicalPath::literal(target.as_bytes()).ok_or(error))
+                        .map_err(PairError::Path)?,
                 };
                 (*to, Ask::Request((*method).to_owned(), path))
             }
@@ -244,7 +246,12 @@ impl Pair {
         match &self.ask {
             Ask::Connect => connect,
             Ask::Opaque => connect.opaque(),
-            Ask::Request(method, path) => connect.request(method, path),
+            Ask::Request(method, path) => {
+                // Parsing has rejected invalid overrides.
+                let query = path.path_and_query().split_once('?').map_or("", |(_, query)| query);
+                let other = never::method_override(method, [], query).unwrap_or_default();
+                connect.request(method, path).with_method_override(other)
+            }
         }
     }
 
@@ -408,7 +415,7 @@ mod tests {
             "10.0.0.1@10.0.0.2 -> y",
             "-> y",
             "x -> y GET",
-            "x -> y GET /../z",
+            "x -> y GET /%00",
             "x -> y: GET /",
             "x y -> z",
             "x -> y a b c",
@@ -416,7 +423,7 @@ mod tests {
             let pair = bad.parse::<Pair>();
             assert!(pair.is_err(), "{bad}: {pair:?}");
         }
-        for (never, why) in [("TRACE /v1", Never::Method), ("GET /v1?_method=DELETE", Never::Override)] {
+        for (never, why) in [("TRACE /v1", Never::Method), ("GET /v1?_method=TRACE", Never::Override)] {
             let pair = format!("x -> service-a {never}").parse::<Pair>();
             assert!(matches!(pair, Err(PairError::Never(got)) if got == why), "{never}: {pair:?}");
         }

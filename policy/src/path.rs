@@ -7,6 +7,9 @@
 //! Three things stay that servers do read in more than one way ([`Ambiguity`]): `%2F`, an escape that is escaped itself, and empty
 //! segments. A path that has one keeps it, holds every check of this module in all readings, and is matched only by rules that
 //! say so.
+//!
+//! Object stores are the exception: they treat the path as an opaque key. [`CanonicalPath::literal`] keeps such a path intact, and
+//! only a rule with `literal_paths` matches it.
 
 mod ambiguity;
 pub mod pattern;
@@ -134,6 +137,28 @@ impl CanonicalPath {
         Ok(Self { text, path_len, readings })
     }
 
+    /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes is
+    /// normalized. Returns `None` if the target is invalid even so, or if [`Self::parse`] yields the same path.
+    #[must_use]
+    pub fn literal(target: &[u8]) -> Option<Self> {
+        let mut parts = target.splitn(2, |byte| *byte == b'?');
+        let path = parts.next()?;
+        let may_differ = path.contains(&b'%') || path.windows(2).any(|pair| pair == b"/.");
+        if !may_differ || path.first() != Some(&b'/') {
+            return None;
+        }
+        let mut text = spelled(path, Escapes::Literal).ok().filter(|text| text.len() <= MAX_PATH)?;
+        if Self::parse(text.as_bytes()).is_ok_and(|strict| strict.text == text) {
+            return None;
+        }
+        let path_len = text.len();
+        if let Some(query) = parts.next() {
+            text.extend(["?", checked_query(query).ok()?]);
+        }
+        let readings = Readings::from([(Ambiguity::Literal.option(), Vec::new())]);
+        Some(Self { text, path_len, readings: Some(Arc::new(readings)) })
+    }
+
     /// The target `*` of `OPTIONS *`. The caller makes sure that the method is OPTIONS; only a rule that lists `*`
     /// itself matches it.
     #[must_use]
@@ -167,7 +192,7 @@ fn canonical_text(path: &[u8]) -> Result<String, PathError> {
     if path.len() > MAX_PATH {
         return Err(PathError::TooLong);
     }
-    let text = without_single_dots(spelled(path)?);
+    let text = without_single_dots(spelled(path, Escapes::Strict)?);
     if text.len() > MAX_PATH {
         return Err(PathError::TooLong);
     }
@@ -175,14 +200,21 @@ fn canonical_text(path: &[u8]) -> Result<String, PathError> {
     Ok(text)
 }
 
+/// Whether escaped backslashes and control characters other than NUL are accepted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Escapes {
+    Strict,
+    Literal,
+}
+
 /// A path with every character in its one spelling.
-fn spelled(path: &[u8]) -> Result<String, PathError> {
+fn spelled(path: &[u8], escapes: Escapes) -> Result<String, PathError> {
     let mut text = String::with_capacity(path.len());
     let mut rest = path;
     while let Some((&byte, after)) = rest.split_first() {
         rest = match byte {
             b'#' => return Err(PathError::Fragment),
-            b'%' => push_escape(&mut text, after)?,
+            b'%' => push_escape(&mut text, after, escapes)?,
             _ if is_left_raw(byte) => {
                 push_escaped(&mut text, byte);
                 after
@@ -198,10 +230,11 @@ fn spelled(path: &[u8]) -> Result<String, PathError> {
 }
 
 /// Handles what follows a `%` and returns the bytes behind the escape.
-fn push_escape<'a>(text: &mut String, after: &'a [u8]) -> Result<&'a [u8], PathError> {
+fn push_escape<'a>(text: &mut String, after: &'a [u8], escapes: Escapes) -> Result<&'a [u8], PathError> {
     let value = hex_pair(after).ok_or(PathError::BrokenEscape)?;
     let rest = &after[2..];
     match value {
+        0x01..=0x1f | 0x7f | b'\\' if escapes == Escapes::Literal => {}
         0x00..=0x1f | 0x7f => return Err(PathError::EscapedControl),
         b'\\' => return Err(PathError::EscapedSeparator),
         _ if is_overlong(value, rest) => return Err(PathError::OverlongEscape),

@@ -61,6 +61,8 @@ pub struct Rule {
     pub tls: UpstreamTls,
     /// The app's own TLS is terminated by the supervisor.
     pub intercept: bool,
+    /// A ClientHello without a server name is accepted.
+    pub sni_optional: bool,
     /// Where it stands.
     pub at: Position,
 }

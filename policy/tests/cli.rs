@@ -423,7 +423,7 @@ fn path_prints_the_canonical_path_or_the_refusal_and_its_code() {
         ("/a//b%253a", Ok("/a//b%253a")),
         ("/a|b/./c", Ok("/a%7Cb/c")),
         ("/a b", Err("forbidden_byte")),
-        ("/a?b=1&_method=DELETE", Err("method_override")),
+        ("/a?b=1&_method=TRACE", Err("method_override")),
     ] {
         let got = run(dir.path(), &["path", target]);
         let text = String::from_utf8_lossy(&got.stdout).trim().to_owned();

@@ -151,6 +151,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         ca: ca.clone(),
         addresses: addresses.clone(),
         intercept: rule.intercept,
+        sni_optional: rule.sni_optional,
         grpc: rule.grpc,
         via: via.clone(),
     })

@@ -39,12 +39,17 @@ impl Condition for Methods {
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        rule.l4 || has(&rule.methods, "*") || input.method().is_some_and(|method| has(&rule.methods, method))
+        rule.l4 || allows(rule, input.method()) && input.method_override().is_none_or(|other| allows(rule, Some(other)))
     }
 
     fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test> {
-        let test = || Test::new("method", joined(rule.methods.keys(), ", "), input.method(), self.holds(rule, input));
-        (!rule.l4).then(test).into_iter().collect()
+        let test = |name, method| Test::new(name, joined(rule.methods.keys(), ", "), method, allows(rule, method));
+        let other = input.method_override().map(|other| test("method_override", Some(other)));
+        [test("method", input.method())].into_iter().chain(other).filter(|_| !rule.l4).collect()
+    }
+
+    fn remedy(&self, input: &Input) -> Option<String> {
+        input.method_override().map(|other| format!("{other} in the same `methods`, for the method override"))
     }
 
     fn inside(&self, rule: &RuleEntry, input: Input) -> Input {
@@ -55,13 +60,17 @@ impl Condition for Methods {
     }
 
     fn outside(&self, _: &RuleEntry, inside: &Input) -> Vec<Input> {
-        vec![inside.clone().with_method("NOVA-SAMPLE")]
+        vec![inside.clone().with_method("NOVA-SAMPLE"), inside.clone().with_method_override(Some("SAMPLE"))]
     }
 
     #[cfg(test)]
     fn examples(&self) -> &'static [&'static str] {
         &["methods: [GET]", "methods: [GET, POST]", "methods: ['*']"]
     }
+}
+
+fn allows(rule: &RuleEntry, method: Option<&str>) -> bool {
+    has(&rule.methods, "*") || method.is_some_and(|method| has(&rule.methods, method))
 }
 
 fn method(text: &str) -> Result<(), &'static str> {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{About, Block, Condition, Effect, Key, Member, RuleEntry, Test, has};
+use super::{About, Block, Callee, Condition, Effect, Key, Member, RuleEntry, Test, has};
 use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
@@ -13,7 +13,7 @@ use crate::yaml::{Map, Node, Reader};
 /// Most paths of a rule, written or made from services and methods.
 pub(crate) const MAX_PATHS: usize = 1024;
 
-const KEYS: [Key; 4] = [
+const KEYS: [Key; 5] = [
     Key {
         name: "paths",
         schema: || {
@@ -40,6 +40,14 @@ const KEYS: [Key; 4] = [
             flag("Paths with // match too, if they also match with the slashes merged. They are sent unchanged.")
         },
     },
+    Key {
+        name: "literal_paths",
+        schema: || {
+            flag(
+                "For object stores: paths are matched and sent as they are, even with dot segments. Implies the other three.",
+            )
+        },
+    },
 ];
 
 fn flag(about: &str) -> serde_json::Value {
@@ -55,13 +63,17 @@ impl Condition for Paths {
 
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         let mut good = true;
-        let flags = [&mut rule.encoded_slash, &mut rule.encoded_percent, &mut rule.empty_segments];
+        let flags =
+            [&mut rule.literal_paths, &mut rule.encoded_slash, &mut rule.encoded_percent, &mut rule.empty_segments];
         for (ambiguity, flag) in Ambiguity::ALL.into_iter().zip(flags) {
             if let Some(node) = map.get(ambiguity.option()) {
                 let read = reader.flag(node, ambiguity.option());
                 good &= read.is_some();
                 *flag = read.unwrap_or(false);
             }
+        }
+        if rule.literal_paths {
+            (rule.encoded_slash, rule.encoded_percent, rule.empty_segments) = (true, true, true);
         }
         // Whether the rule takes an escaped slash is not known when it says nothing that can be read: no mistake of the paths.
         let encoded_slash = rule.encoded_slash || !good;
@@ -70,6 +82,11 @@ impl Condition for Paths {
             None => rule.prefix.push("/".to_owned()),
         }
         good.then_some(())
+    }
+
+    fn misplaced(&self, rule: &RuleEntry, to: Callee) -> Option<(String, &'static str)> {
+        let message = "literal_paths applies only to destinations outside the mesh";
+        (rule.literal_paths && to == Callee::Workload).then(|| (message.to_owned(), "remove it"))
     }
 
     fn about(&self) -> About {
@@ -109,6 +126,7 @@ impl Condition for Paths {
             Member { name: "encoded_slash", effect: Effect::Widens, risk: Kind::EncodedSlashAdded },
             Member { name: "encoded_percent", effect: Effect::Widens, risk: Kind::EncodedPercentAdded },
             Member { name: "empty_segments", effect: Effect::Widens, risk: Kind::EmptySegmentsAdded },
+            Member { name: "literal_paths", effect: Effect::Widens, risk: Kind::LiteralPathsAdded },
         ]
     }
 
@@ -166,6 +184,7 @@ impl RuleEntry {
     /// Whether the rule says that it takes paths with this.
     fn takes(&self, ambiguity: Ambiguity) -> bool {
         match ambiguity {
+            Ambiguity::Literal => self.literal_paths,
             Ambiguity::EscapedSlash => self.encoded_slash,
             Ambiguity::EscapedPercent => self.encoded_percent,
             Ambiguity::EmptySegment => self.empty_segments,
@@ -222,7 +241,8 @@ fn paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &mut R
 
 /// A segment that no rule names, and the same with what servers read in two ways.
 const SAMPLE: &str = "sample";
-const AMBIGUOUS: [(Ambiguity, &str); 3] = [
+const AMBIGUOUS: [(Ambiguity, &str); 4] = [
+    (Ambiguity::Literal, "sample%5Csample"),
     (Ambiguity::EscapedSlash, "sample%2Fsample"),
     (Ambiguity::EscapedPercent, "sample%253Asample"),
     (Ambiguity::EmptySegment, "sample//sample"),
@@ -242,5 +262,5 @@ fn sample(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
         .or_else(|| rule.prefix.first().map(|prefix| format!("{prefix}{sample}")))
         .or_else(|| rule.segs.first().map(|pattern| fill(pattern, "")))
         .or_else(|| rule.segs_prefix.first().map(|pattern| fill(pattern, &format!("/{sample}"))))?;
-    CanonicalPath::parse(text.as_bytes()).ok()
+    CanonicalPath::parse(text.as_bytes()).ok().or_else(|| CanonicalPath::literal(text.as_bytes()))
 }

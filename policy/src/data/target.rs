@@ -50,6 +50,9 @@ pub enum EgressTarget {
         /// The app may use TLS of its own, which the supervisor then terminates. `tls` is what the host gets.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         intercept: bool,
+        /// The app's own TLS may omit the server name. A name that is present must still be the host's.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        sni_optional: bool,
         /// gRPC is spoken, so the host must speak HTTP/2.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         grpc: bool,
@@ -93,7 +96,12 @@ impl EgressTarget {
         let mut next = next.clone();
         match (self, &mut next) {
             (Self::Workload { aliases, .. }, Self::Workload { aliases: others, .. }) => others.clone_from(aliases),
-            (Self::External { host, addresses, .. }, Self::External { host: other, addresses: others, .. }) => {
+            (
+                Self::External { host, addresses, sni_optional, .. },
+                Self::External { host: other, addresses: others, sni_optional: still_optional, .. },
+            ) => {
+                // Relaxing the SNI check revokes nothing.
+                *still_optional &= *sni_optional;
                 other.clone_from(host);
                 if addresses.iter().all(|range| others.iter().any(|wider| wider.contains(range))) {
                     others.clone_from(addresses);

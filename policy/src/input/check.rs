@@ -137,7 +137,8 @@ fn checked_path(text: &str) -> Result<CanonicalPath, InputError> {
     if text == "*" {
         return Ok(CanonicalPath::asterisk());
     }
-    let path = CanonicalPath::parse(text.as_bytes()).map_err(InputError::Path)?;
+    let literal = CanonicalPath::literal(text.as_bytes());
+    let path = literal.map_or_else(|| CanonicalPath::parse(text.as_bytes()), Ok).map_err(InputError::Path)?;
     if path.path() != path.path_and_query() {
         return Err(InputError::Query);
     }

@@ -17,7 +17,7 @@ fn inputs_that_no_supervisor_writes_are_refused() {
         r#"{"direction":"egress","phase":"connect","source":"x","dest_host":"h","dest_port":1,"peer":"spiffe://a/b"}"#,
         r#"{"direction":"egress","phase":"connect","source":"x","dest_host":"h","dest_port":1,"method":"GET"}"#,
         r#"{"direction":"egress","phase":"request","source":"x","dest_host":"h","dest_port":1,"method":"GET","path":"/a?b"}"#,
-        r#"{"direction":"egress","phase":"request","source":"x","dest_host":"h","dest_port":1,"method":"GET","path":"/../b"}"#,
+        r#"{"direction":"egress","phase":"request","source":"x","dest_host":"h","dest_port":1,"method":"GET","path":"/%00"}"#,
         r#"{"direction":"ingress","phase":"connect","target":"x","port":"p","src_ip":"bogus"}"#,
         r#"{"direction":"ingress","phase":"connect","target":"x","port":"p","src_ip":"1.1.1.1","peer":"spiffe://a/../b"}"#,
         r#"{"direction":"ingress","phase":"connect","target":"x","port":"p","src_ip":"1.1.1.1","extra":1}"#,

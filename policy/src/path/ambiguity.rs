@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{PathError, check_segments, hex_pair, spelled};
+use super::{CanonicalPath, Escapes, PathError, check_segments, hex_pair, spelled};
 
 /// An escaped slash as a canonical path spells it.
 pub(crate) const ESCAPED_SLASH: &str = "%2F";
@@ -12,6 +12,8 @@ pub(crate) const ESCAPED_SLASH: &str = "%2F";
 /// One thing that servers read in more than one way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ambiguity {
+    /// Anything that only [`CanonicalPath::literal`] preserves.
+    Literal,
     /// `%2F`: a separator, or a part of a name.
     EscapedSlash,
     /// `%25` before two hex digits: decoded once or twice.
@@ -26,12 +28,13 @@ pub type Readings = BTreeMap<&'static str, Vec<String>>;
 
 impl Ambiguity {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::EscapedSlash, Self::EscapedPercent, Self::EmptySegment];
+    pub const ALL: [Self; 4] = [Self::Literal, Self::EscapedSlash, Self::EscapedPercent, Self::EmptySegment];
 
     /// The key of a rule that accepts it.
     #[must_use]
     pub fn option(self) -> &'static str {
         match self {
+            Self::Literal => "literal_paths",
             Self::EscapedSlash => "encoded_slash",
             Self::EscapedPercent => "encoded_percent",
             Self::EmptySegment => "empty_segments",
@@ -42,6 +45,7 @@ impl Ambiguity {
     #[must_use]
     pub fn shown(self) -> &'static str {
         match self {
+            Self::Literal => "dot segments and unsafe escapes",
             Self::EscapedSlash => "%2F",
             Self::EscapedPercent => "%25 before two hex digits",
             Self::EmptySegment => "//",
@@ -52,6 +56,7 @@ impl Ambiguity {
     #[must_use]
     pub fn is_in(self, path: &str) -> bool {
         match self {
+            Self::Literal => CanonicalPath::literal(path.as_bytes()).is_some(),
             Self::EscapedSlash => path.contains(ESCAPED_SLASH),
             Self::EscapedPercent => is_escaped_twice(path),
             Self::EmptySegment => path.contains("//"),
@@ -93,7 +98,7 @@ fn decoded_once_more(path: &str) -> Result<String, PathError> {
         rest = after;
     }
     inner.push_str(rest);
-    let read = spelled(inner.as_bytes()).map_err(|_| PathError::DoubleEscape)?;
+    let read = spelled(inner.as_bytes(), Escapes::Strict).map_err(|_| PathError::DoubleEscape)?;
     let slashes = |path: &str| path.matches(ESCAPED_SLASH).count();
     let leads_elsewhere = is_escaped_twice(&read) || slashes(&read) != slashes(path) || check_segments(&read).is_err();
     if leads_elsewhere { Err(PathError::DoubleEscape) } else { Ok(read) }

@@ -1,6 +1,6 @@
 //! Where in a refused target the fault is. Looked for only when somebody is told.
 
-use super::{CanonicalPath, PathError, is_path_byte, push_escape};
+use super::{CanonicalPath, Escapes, PathError, is_path_byte, push_escape};
 
 /// The first byte of what `error` is about; none when it is about the whole.
 pub(super) fn of(error: PathError, target: &[u8]) -> Option<usize> {
@@ -15,7 +15,7 @@ pub(super) fn of(error: PathError, target: &[u8]) -> Option<usize> {
         | PathError::EscapedSeparator
         | PathError::OverlongEscape => (0..path.len())
             .filter(|&at| path[at] == b'%')
-            .find(|&at| push_escape(&mut String::new(), &path[at + 1..]).err() == Some(error)),
+            .find(|&at| push_escape(&mut String::new(), &path[at + 1..], Escapes::Strict).err() == Some(error)),
         PathError::DoubleEscape | PathError::DotSegment | PathError::EmptySegment => segment(error, path),
     }
 }

@@ -51,6 +51,8 @@ kinds! {
     EncodedPercentAdded = "encoded_percent_added",
     /// Paths with empty segments, which some servers merge.
     EmptySegmentsAdded = "empty_segments_added",
+    /// Paths with dot segments, which any server but an object store resolves.
+    LiteralPathsAdded = "literal_paths_added",
     /// A rule that is gone although it is in use.
     RuleRemoved = "rule_removed",
     /// Would-be denials of a live pair pass from now on.

@@ -83,7 +83,7 @@ fn unknown(shown: &str, target: &Target, found: &mut Found) {
 /// The risk that a changed member of a target is.
 pub(super) fn kind_of(member: &str) -> Kind {
     match member {
-        "tls" | "intercept" => Kind::TlsChanged,
+        "tls" | "intercept" | "sni_optional" => Kind::TlsChanged,
         "via" => Kind::RouteChanged,
         "ca" => Kind::CaChanged,
         "spiffe_id" | "workload" => Kind::IdentityChanged,

@@ -155,7 +155,4 @@ fn credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     } else if rule.tls != UpstreamTls::Originate {
         reader.fail(rule.at, "a credential must not leave in plaintext", "use tls: originate");
     }
-    if !rule.entry.upgrade.is_empty() {
-        reader.fail(rule.at, "a credential and an upgrade: what follows it is not looked at", "write two rules");
-    }
 }

@@ -26,15 +26,15 @@ pub(super) fn ca_name(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
     })
 }
 
-/// The certificates of a CA in DER.
+/// The certificates of a CA, or of a self-signed server, in DER.
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     let mut all = Vec::new();
     for item in CertificateDer::pem_slice_iter(pem) {
         let der = item.map_err(|error| format!("not PEM: {error:?}"))?;
         let (rest, certificate) =
             x509_parser::parse_x509_certificate(&der).map_err(|_| "not an X.509 certificate".to_owned())?;
-        if !rest.is_empty() || !certificate.is_ca() {
-            return Err("a certificate in it is not a CA certificate".to_owned());
+        if !rest.is_empty() || !(certificate.is_ca() || certificate.subject() == certificate.issuer()) {
+            return Err("a certificate in it is not a CA certificate and not self-signed".to_owned());
         }
         all.push(der.to_vec());
     }

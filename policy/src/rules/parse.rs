@@ -20,7 +20,7 @@ pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials",
 /// Keys of an external CA.
 pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
 /// Keys of a rule beside those of conditions.
-const KEYS: [&str; 9] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls"];
+const KEYS: [&str; 10] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls", "sni"];
 
 /// Reads the file.
 pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, report: &mut Report) -> RuleSet {
@@ -86,8 +86,9 @@ fn rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
     entry.audit = map.get("audit").and_then(|node| reader.flag(node, "audit")).unwrap_or(false);
     let (from, to) = (from?, to?);
     let (tls, intercept) = requests::tls(reader, &map, &to, !entry.l4);
+    let sni_optional = requests::sni_optional(reader, &map, &to, !entry.l4);
     entry.id = id?.to_string();
-    Some(Rule { tenant: tenant?, from, to, entry, grpc, tls, intercept, at: map.at })
+    Some(Rule { tenant: tenant?, from, to, entry, grpc, tls, intercept, sni_optional, at: map.at })
 }
 
 fn revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {

@@ -92,6 +92,16 @@ pub(super) fn tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http
     (tls, intercept)
 }
 
+/// Reads `sni`, and returns whether a ClientHello may omit the server name.
+pub(super) fn sni_optional(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> bool {
+    let Some(node) = map.get("sni") else { return false };
+    if http || !matches!(to, Destination::External { .. }) {
+        let message = "sni applies only to a rule to an external host without an http block";
+        reader.fail(node.at, message, "remove it: no other rule requires a server name");
+    }
+    reader.choice(node, "sni", &[("required", false), ("optional", true)]).unwrap_or(false)
+}
+
 fn grpc_service(text: &str) -> Result<(), &'static str> {
     let good = text.len() <= 255 && text.split('.').all(is_identifier);
     if good { Ok(()) } else { Err("not a full service name") }

@@ -39,9 +39,12 @@ settings! {
         stream_idle: Duration = Duration::from_hours(1), "stream_idle_timeout_ms" in TIME;
         /// A request's body must bring at least one byte a second, on an average over this time.
         body_time: Duration = Duration::from_mins(1), "body_timeout_ms" in TIME;
-        /// Longest pause within the body of an answer.
-        // As Envoy's; streams of events send something more often.
-        answer_time: Duration = Duration::from_mins(5), "answer_timeout_ms" in TIME;
+        /// Longest wait for response headers after the last byte of the request, and longest pause in a response body.
+        // LLM calls and gRPC watches are silent for many minutes, and their clients have deadlines of their own.
+        answer_time: Duration = Duration::from_hours(1), "answer_timeout_ms" in TIME;
+        /// Largest request body, in bytes, that is buffered to sign it or to replace placeholders in it.
+        // The request limits of Amazon Bedrock and other LLM APIs, which take images inline, are 20 to 32 MB.
+        buffered_body_bytes: usize = 32 << 20, "max_buffered_body_bytes" in 1024..=1 << 30;
         /// After this long a connection is decided again, and again; `None`: only when the policy changes.
         max_lifetime: Option<Duration> = None, "max_lifetime_ms" in 1..=30 * *TIME.end();
         /// At `max_lifetime` it is closed instead.

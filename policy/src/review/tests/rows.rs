@@ -153,6 +153,12 @@ fn requests() -> Vec<Row> {
             edit(ORDERS, "paths: [/v1/orders], empty_segments: false}}"),
         ),
         row(
+            Kind::LiteralPathsAdded,
+            "a rule that takes them",
+            edit("paths: [/status]", "paths: [/status], literal_paths: true"),
+            edit("paths: [/status]", "paths: [/status], literal_paths: false"),
+        ),
+        row(
             Kind::HttpBlockDropped,
             "a block on a pair that is open",
             open(),
