@@ -1,7 +1,7 @@
 //! The app's own TLS, answered in the place of the host that it asked for. Only where a rule says `tls: intercept`.
 //!
 //! ```text
-//! ClientHello, whole, names the tunnel's host -> leaf of the pod's CA -> handshake -> first byte -> HTTP inside
+//! ClientHello, whole, names no other host     -> leaf of the pod's CA -> handshake -> first byte -> HTTP inside
 //!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ refused: client_rejected_ca
 //! ```
 //! From its whole ClientHello to the end of the handshake, but for a second at most, a tunnel holds one of the
@@ -109,10 +109,9 @@ async fn handshake(
 ) -> Result<Box<TlsStream<Prefixed>>, Refused> {
     let config = match hello {
         Hello::Names(Some(name)) if name == host.as_str() => config(guest, host),
-        // Java does not name a host without a dot. An address has a dot or a colon.
-        Hello::Names(None) if !host.as_str().contains(['.', ':']) => config(guest, host),
+        // The name selects nothing here: the upstream connection is always made to the tunnel's host.
+        Hello::Names(None) => config(guest, host),
         Hello::Names(Some(sni)) => Err(Refused { sni, ..detailed(Reason::SniMismatch, client_hello::ANOTHER_NAME) }),
-        Hello::Names(None) => Err(detailed(Reason::SniMismatch, client_hello::NO_NAME)),
         Hello::Unacceptable(alert) => {
             // The app is refused, whether or not it gets the alert.
             let telling = async {

@@ -9,7 +9,6 @@
 
 mod begin;
 mod farewell;
-mod hellos;
 mod inspected;
 mod opaque;
 

@@ -1,149 +1,97 @@
-//! The begin of an opaque tunnel. Either side may speak first, and what the app sends is checked before it passes.
-//! [`begin`] ends when nothing is left to check.
+//! The start of an opaque tunnel: either side may speak first, and the client's bytes pass through a [`Tracker`].
 
 use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::sleep;
 
-use super::hellos::{Answer, Hellos, Refused};
 use crate::copy::{Bounds, Side};
-use crate::egress::client_hello::{self, HELLO_MAX, TLS, Verdict};
+use crate::egress::client_hello::{Expected, Tracker, Violation};
 use crate::net::stream::{Prefixed, Stream};
 use crate::reason::Reason;
 use crate::state::pace::Pace;
 
-/// How a tunnel started.
+/// How long the likely start of a ClientHello waits for its rest, so that the upstream normally sees no part of a
+/// refused one. It is forwarded afterwards, in case it is a complete message of another protocol.
+const PREFIX_DELAY: Duration = Duration::from_millis(500);
+
+/// A tunnel whose start has been carried.
 pub(super) struct Opening {
     pub(super) caller: Side,
     pub(super) callee: Side,
-    /// Read from the caller, checked, not sent yet.
-    pub(super) first: Vec<u8>,
-    /// Bytes of the caller that the callee has got.
+    /// Bytes forwarded from the caller.
     pub(super) from_caller: u64,
-    /// Bytes of the callee that the caller has got.
+    /// Bytes forwarded to the caller.
     pub(super) to_caller: u64,
-    /// Why the tunnel must not go on.
-    pub(super) refused: Option<Reason>,
-    /// A side was reset, or neither said anything in time: the copy would not see that again.
-    pub(super) ended: Option<Reason>,
 }
 
-/// Carries a tunnel to `host` until the app can send no further ClientHello whose name would have to be checked.
-pub(super) async fn begin(caller: Prefixed, callee: Stream, host: &str, to_workload: bool, bounds: &Bounds) -> Opening {
-    let mut opening = first_bytes(caller, callee, host, to_workload, bounds).await;
-    let goes_on = opening.refused.is_none() && opening.ended.is_none();
-    if goes_on && opening.first.first() == Some(&TLS) && !client_hello::is_address(host) {
-        follow(&mut opening, host, bounds).await;
-    }
-    opening
+/// The reason why a tunnel ends before it is copied.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Stopped {
+    Refused(Violation),
+    /// A reset or a timeout, which the copy would not observe again.
+    Closed(Reason),
 }
 
-/// Passes on what the callee sends, until the caller's first bytes have come and are checked.
-async fn first_bytes(caller: Prefixed, callee: Stream, host: &str, to_workload: bool, bounds: &Bounds) -> Opening {
-    let (mut caller, mut callee) = (Side::from(caller), Side::from(callee));
-    let mut first = std::mem::take(&mut caller.first).to_vec();
-    let (mut to_caller, mut ended, mut callee_ended) = (0, None, false);
-    let (mut from_caller, mut from_callee) = (vec![0; 4096], vec![0; 16 * 1024]);
-    let mut refused = None;
-    loop {
-        let verdict = if first.is_empty() { Verdict::Incomplete } else { client_hello::kind(&first) };
-        if verdict != Verdict::Incomplete {
-            refused = client_hello::check(&verdict, host, to_workload);
-            break;
-        }
-        if first.len() >= HELLO_MAX {
-            refused = Some(Reason::SniMismatch);
-            break;
-        }
-        tokio::select! {
-            read = caller.stream.read(&mut from_caller) => match read {
-                // The copy sees the same end again and passes it on.
-                Ok(0) => break,
-                Ok(read) => first.extend_from_slice(&from_caller[..read]),
-                Err(_) => {
-                    ended = Some(Reason::Reset);
-                    break;
+impl Opening {
+    pub(super) fn new(caller: Prefixed, callee: Stream) -> Self {
+        Self { caller: caller.into(), callee: callee.into(), from_caller: 0, to_caller: 0 }
+    }
+
+    /// Carries the tunnel until the client can send no further ClientHello. Leaves unsent bytes in `caller.first`.
+    pub(super) async fn check(&mut self, expected: Expected<'_>, bounds: &Bounds) -> Result<(), Stopped> {
+        let mut tracker = Tracker::new(expected);
+        tracker.client_sent(&std::mem::take(&mut self.caller.first))?;
+        let (mut from_caller, mut from_callee) = (vec![0; 4096], vec![0; 16 * 1024]);
+        let (mut callee_closed, mut delay_over) = (false, false);
+        while !tracker.is_done() {
+            let delays = tracker.has_likely_hello_prefix() && !std::mem::take(&mut delay_over);
+            let checked = if delays { Vec::new() } else { tracker.take_checked() };
+            if !checked.is_empty() {
+                match send(&mut self.callee, &checked, &bounds.up, bounds.idle).await? {
+                    // The upstream accepts nothing more. The copy delivers what it sent last.
+                    0 => break,
+                    sent => self.from_caller += sent as u64,
                 }
-            },
-            read = callee.stream.read(&mut from_callee), if !callee_ended => {
-                // When the callee ends its side, the caller's first bytes are still to be checked. So they are when the caller
-                // takes no more: it may have spoken before it left.
-                let passed = match read {
-                    Ok(0) => caller.stream.shutdown().await.map(|()| 0).or_else(|error| not_taken(&mut caller, error)),
-                    Ok(read) => send(&mut caller, &from_callee[..read], &bounds.down, bounds.idle).await,
-                    Err(error) => Err(error),
-                };
-                let Ok(passed) = passed else {
-                    ended = Some(Reason::Reset);
-                    break;
-                };
-                callee_ended = passed == 0;
-                to_caller += passed as u64;
-            },
-            () = tokio::time::sleep(bounds.idle) => {
-                ended = Some(Reason::IdleTimeout);
-                break;
+            }
+            tokio::select! {
+                read = self.caller.stream.read(&mut from_caller) => match read? {
+                    // The copy sees the same EOF again and forwards it.
+                    0 => tracker.client_closed()?,
+                    read => tracker.client_sent(&from_caller[..read])?,
+                },
+                read = self.callee.stream.read(&mut from_callee), if !callee_closed => {
+                    let bytes = &from_callee[..read?];
+                    tracker.server_sent(bytes);
+                    // Checking continues after either side half-closes: the upstream may still be reading.
+                    let sent = match bytes {
+                        [] if tracker.is_done() => 0,
+                        [] => self.caller.stream.shutdown().await.map(|()| 0).or_else(|error| not_taken(&mut self.caller, error))?,
+                        bytes => send(&mut self.caller, bytes, &bounds.down, bounds.idle).await?,
+                    };
+                    callee_closed = sent == 0;
+                    self.to_caller += sent as u64;
+                },
+                () = sleep(PREFIX_DELAY), if delays => delay_over = true,
+                () = sleep(bounds.idle) => return Err(Stopped::Closed(Reason::IdleTimeout)),
             }
         }
+        self.caller.first = tracker.take_checked().into();
+        Ok(())
     }
-    Opening { caller, callee, first, from_caller: 0, to_caller, refused, ended }
 }
 
-/// Carries a tunnel that began with a ClientHello for `host` until no other can follow. A refused one is in `first`.
-async fn follow(opening: &mut Opening, host: &str, bounds: &Bounds) {
-    let mut hellos = Hellos::new(std::mem::take(&mut opening.first));
-    let mut answer = Answer::default();
-    let (mut from_caller, mut from_callee) = (vec![0; 4096], vec![0; 16 * 1024]);
-    loop {
-        let passed = match hellos.next(host) {
-            Ok(passed) => passed,
-            Err(Refused(hello)) => {
-                opening.first = hello;
-                opening.refused = Some(Reason::SniMismatch);
-                return;
-            }
-        };
-        if !passed.is_empty() {
-            match send(&mut opening.callee, &passed, &bounds.up, bounds.idle).await {
-                // No other ClientHello reaches it either. The copy passes on what it has said last.
-                Ok(0) => break,
-                Ok(sent) => opening.from_caller += sent as u64,
-                Err(_) => {
-                    opening.ended = Some(Reason::Reset);
-                    return;
-                }
-            }
-        }
-        if hellos.are_over(answer.said) {
-            break;
-        }
-        tokio::select! {
-            read = opening.caller.stream.read(&mut from_caller) => match read {
-                // The copy sees the same end again and passes it on.
-                Ok(0) => break,
-                Ok(read) => hellos.unread.extend_from_slice(&from_caller[..read]),
-                Err(_) => opening.ended = Some(Reason::Reset),
-            },
-            read = opening.callee.stream.read(&mut from_callee) => match read {
-                // A callee that has ended its side asks for no other ClientHello.
-                Ok(0) => break,
-                Ok(read) => {
-                    answer.see(&from_callee[..read]);
-                    match send(&mut opening.caller, &from_callee[..read], &bounds.down, bounds.idle).await {
-                        Ok(sent) => opening.to_caller += sent as u64,
-                        Err(_) => opening.ended = Some(Reason::Reset),
-                    }
-                }
-                Err(_) => opening.ended = Some(Reason::Reset),
-            },
-            () = tokio::time::sleep(bounds.idle) => opening.ended = Some(Reason::IdleTimeout),
-        }
-        if opening.ended.is_some() {
-            return;
-        }
+impl From<Violation> for Stopped {
+    fn from(violation: Violation) -> Self {
+        Self::Refused(violation)
     }
-    opening.first = hellos.unread;
+}
+
+impl From<io::Error> for Stopped {
+    fn from(_: io::Error) -> Self {
+        Self::Closed(Reason::Reset)
+    }
 }
 
 /// Sends at the endpoint's rate, and says how much: nothing when the receiver takes no more. Fails when it does not take
@@ -185,8 +133,8 @@ mod tests {
         let ((mut app, caller), callee) = (pair().await, to_nobody(true).await);
         let caller = Prefixed::new(client_hello("api.test").into(), Stream::Tcp(caller));
         let bounds = bounds();
-        let opening = begin(caller, Stream::Tcp(callee), "api.test", false, &bounds).await;
-        assert_eq!((opening.refused, opening.ended), (None, None));
+        let mut opening = Opening::new(caller, Stream::Tcp(callee));
+        assert_eq!(opening.check(Expected::Name("api.test"), &bounds).await, Ok(()));
         let copy = both_ways(opening.caller, opening.callee, bounds, pending());
         let outcome = tokio::time::timeout(Duration::from_secs(20), copy).await.expect("the app is not waited for");
         assert_eq!(outcome.close, Reason::Reset);

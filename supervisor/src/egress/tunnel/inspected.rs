@@ -9,7 +9,7 @@ use tokio::io::AsyncReadExt;
 use super::Inside;
 use super::farewell::farewell;
 use crate::audit::Record;
-use crate::egress::client_hello::{self, TLS, Verdict};
+use crate::egress::client_hello::HANDSHAKE;
 use crate::egress::{Guest, intercept, while_wanted};
 use crate::net::stream::Prefixed;
 use crate::reason::Reason;
@@ -27,11 +27,18 @@ pub(super) async fn plaintext(
     record: &mut Record,
 ) -> Option<Prefixed> {
     let caller = first_word(guest, caller, record).await?;
-    let is_tls = caller.first().first() == Some(&TLS);
-    if is_tls && may_intercept && is_intercepted(guest, host, *port) {
+    // The HTTP parser refuses other protocols.
+    if caller.first().first() != Some(&HANDSHAKE) {
+        return Some(caller);
+    }
+    if may_intercept && is_intercepted(guest, host, *port) {
         return intercept::terminate(guest, caller, host, record).await;
     }
-    only_plaintext(guest, caller, to_workload, record).await
+    let reason = if to_workload { Reason::AppTlsToWorkload } else { Reason::NeedsOpaqueGrant };
+    record.deny(reason);
+    guest.throttle().await;
+    farewell(caller.into_parts().1, reason, record).await;
+    None
 }
 
 /// Whether the active policy lets the supervisor answer the app's TLS in such a tunnel. True while there is no policy.
@@ -72,20 +79,4 @@ async fn first_word(guest: &Guest, caller: Prefixed, record: &mut Record) -> Opt
         }
     }
     Some(Prefixed::new(first.into(), stream))
-}
-
-/// Refuses what is not plaintext HTTP: rules look at requests, so bytes that nobody can read do not pass.
-async fn only_plaintext(guest: &Guest, caller: Prefixed, to_workload: bool, record: &mut Record) -> Option<Prefixed> {
-    let refused = match client_hello::kind(caller.first()) {
-        Verdict::Tls { .. } | Verdict::Incomplete if to_workload => Some(Reason::AppTlsToWorkload),
-        Verdict::Tls { .. } | Verdict::Incomplete => Some(Reason::NeedsOpaqueGrant),
-        Verdict::Other => None,
-    };
-    if let Some(reason) = refused {
-        record.deny(reason);
-        guest.throttle().await;
-        farewell(caller.into_parts().1, reason, record).await;
-        return None;
-    }
-    Some(caller)
 }

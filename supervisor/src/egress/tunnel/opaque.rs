@@ -1,14 +1,16 @@
 //! An opaque tunnel: its begin is checked, then all bytes are copied under one permit.
 
 use nova_policy::data::EgressTarget;
+use nova_policy::host::Host;
 
-use super::begin::{Opening, begin};
+use super::begin::{Opening, Stopped};
 use super::farewell::farewell;
 use crate::audit::Record;
 use crate::conn::Cut;
 use crate::copy::{self, Bounds};
 use crate::decide::{Permit, until_revoked};
-use crate::egress::{Guest, client_hello};
+use crate::egress::Guest;
+use crate::egress::client_hello::{self, Expected, Violation};
 use crate::net::stream::{Prefixed, Stream};
 use crate::reason::Reason;
 use crate::state::flow::Flow;
@@ -19,8 +21,6 @@ use crate::tls::until_distrusted;
 pub(super) async fn carry(guest: &Guest, permit: Permit, upstream: Stream, caller: Prefixed, mut record: Record) {
     let mut cut = Cut::watch(&guest.endpoint, &guest.egress.policy);
     record.write_open();
-    let to_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
-    let host = permit.input().dest_host().unwrap_or_default().to_owned();
     let bounds = Bounds {
         up: Pace::new(&guest.endpoint, Flow::FromGuest),
         down: Pace::new(&guest.endpoint, Flow::ToGuest),
@@ -34,41 +34,58 @@ pub(super) async fn carry(guest: &Guest, permit: Permit, upstream: Stream, calle
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
-    let mut opening = tokio::select! {
+    let mut opening = Opening::new(caller, upstream);
+    let checked = tokio::select! {
         biased;
-        reason = until_over(&mut cut) => {
-            guest.ended(reason);
-            return record.close(reason);
-        }
-        opening = begin(caller, upstream, &host, to_workload, &bounds) => opening,
+        reason = until_over(&mut cut) => Err(Stopped::Closed(reason)),
+        checked = opening.check(expected_tls(&permit), &bounds) => checked,
     };
     record.bytes(opening.from_caller, opening.to_caller);
-    if let Some(reason) = opening.refused {
-        guest.ended(reason);
-        return refuse(opening, reason, record).await;
-    }
-    if let Some(reason) = opening.ended {
-        guest.ended(reason);
-        record.close(reason);
-        tokio::join!(opening.caller.stream.abort(), opening.callee.stream.abort());
-        return;
+    match checked {
+        Ok(()) => {}
+        Err(Stopped::Refused(violation)) => return refuse(guest, opening, violation, record).await,
+        Err(Stopped::Closed(reason)) => {
+            guest.ended(reason);
+            record.close(reason);
+            tokio::join!(opening.caller.stream.abort(), opening.callee.stream.abort());
+            return;
+        }
     }
     let mut record = record.sent();
-    opening.caller.first = opening.first.into();
     let outcome = copy::both_ways(opening.caller, opening.callee, bounds, until_over(&mut cut)).await;
     record.bytes(outcome.from_caller, outcome.to_caller);
     record.close(outcome.close);
     guest.ended(outcome.close);
 }
 
-/// Ends a tunnel in which the app sent something that may not pass, and tells both sides.
-async fn refuse(opening: Opening, reason: Reason, record: Record) {
+fn expected_tls(permit: &Permit) -> Expected<'_> {
+    let host = permit.input().host().map_or("", Host::as_str);
+    match permit.target() {
+        Some(EgressTarget::Workload { .. }) => Expected::NoTls,
+        Some(EgressTarget::Cidr { .. }) => Expected::Any,
+        Some(EgressTarget::External { sni_optional: true, .. }) => Expected::NameIfPresent(host),
+        Some(EgressTarget::External { .. }) | None => Expected::Name(host),
+    }
+}
+
+/// Records the violation, tells the client, and closes both sides.
+async fn refuse(guest: &Guest, opening: Opening, violation: Violation, record: Record) {
+    let reason = if violation == Violation::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
+    guest.ended(reason);
     let mut record = record.tried(opening.from_caller > 0);
     record.refuse(reason);
-    if reason == Reason::SniMismatch {
-        let (detail, name) = client_hello::fault(&opening.first);
-        record.detail(detail);
-        record.sni(name.as_deref().unwrap_or_default());
+    match violation {
+        Violation::UnexpectedTls => {}
+        Violation::WrongName(name) => {
+            record.detail(client_hello::ANOTHER_NAME);
+            record.sni(&name);
+        }
+        Violation::NoName => {
+            record.detail(client_hello::NO_NAME);
+            record.fault("the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned());
+        }
+        Violation::Malformed => record.detail(client_hello::MALFORMED),
+        Violation::TooLong => record.detail(client_hello::TOO_LONG),
     }
     record.close(reason);
     tokio::join!(farewell(opening.caller.stream, reason, &mut record), opening.callee.stream.abort());

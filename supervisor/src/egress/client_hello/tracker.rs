@@ -1,0 +1,300 @@
+//! Sans-io SNI enforcement for opaque tunnels.
+//!
+//! ```text
+//! client:  [PostgreSQL SSLRequest, GSSENCRequest]  ->  TLS records  ->  ClientHello  ->  [second ClientHello]
+//!                        \-> anything else: done           \-> broken framing or another message: done
+//! server:  ServerHello: done;  HelloRetryRequest: done after the second ClientHello
+//! ```
+//! A stream counts as TLS once a lenient parser could reach the extensions of a ClientHello. Versions, record lengths
+//! and leading alerts are ignored, because servers and SNI routers differ in which of them they check. Earlier bytes
+//! cannot contain a name and may be forwarded, so other protocols never wait on this parser. Later bytes are withheld
+//! until the ClientHello is complete and its name has been checked.
+//!
+//! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its name.
+//! Encrypted renegotiation in TLS 1.2 is not visible here.
+
+use super::{HANDSHAKE, HELLO_MAX, Parsed, parse};
+
+const CHANGE_CIPHER_SPEC: u8 = 0x14;
+const HEARTBEAT: u8 = 0x18;
+
+const CLIENT_HELLO: u8 = 1;
+const SERVER_HELLO: u8 = 2;
+/// An empty handshake message that peers may ignore.
+const HELLO_REQUEST: [u8; 4] = [0; 4];
+/// Offset of the session ID in a hello, after the message header, the version and the random.
+const SESSION_ID: usize = 4 + 2 + 32;
+/// The random that makes a ServerHello a HelloRetryRequest (RFC 8446, section 4.1.3).
+const RETRY: [u8; 32] = [
+    0xcf, 0x21, 0xad, 0x74, 0xe5, 0x9a, 0x61, 0x11, 0xbe, 0x1d, 0x8c, 0x02, 0x1e, 0x65, 0xb8, 0x91, 0xc2, 0xa2, 0x11,
+    0x16, 0x7a, 0xbb, 0x8c, 0x5e, 0x07, 0x9e, 0x09, 0xe2, 0xc8, 0xa8, 0x33, 0x9c,
+];
+
+/// Bound on withheld bytes. It fits the largest accepted ClientHello in one-byte records.
+const MAX_PENDING: usize = 128 * 1024;
+
+/// The TLS that a client may start in a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expected<'a> {
+    /// A ClientHello for this host, in lower case.
+    Name(&'a str),
+    /// A ClientHello for this host or without a server name.
+    NameIfPresent(&'a str),
+    /// None, because the supervisor adds mTLS. TLS that PostgreSQL negotiates inside its own protocol is allowed.
+    NoTls,
+    /// Any, because the rule grants an IP address.
+    Any,
+}
+
+/// The reason why a client's bytes must not be forwarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Violation {
+    /// TLS under [`Expected::NoTls`].
+    UnexpectedTls,
+    /// The ClientHello names this other host.
+    WrongName(String),
+    /// The ClientHello has no server name.
+    NoName,
+    /// The handshake cannot be parsed, so it may hide a name.
+    Malformed,
+    /// The ClientHello is longer than 16 KiB.
+    TooLong,
+}
+
+/// Follows the start of a tunnel until the client can send no further ClientHello.
+pub struct Tracker<'a> {
+    expected: Expected<'a>,
+    state: State,
+    /// Client bytes that have not been taken yet.
+    pending: Vec<u8>,
+    client: Records,
+    server: Records,
+    /// Number of ClientHellos that passed the check.
+    hellos: usize,
+    retry_requested: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// Before the first record.
+    Start,
+    /// Within records that may turn out not to be TLS.
+    Undecided,
+    Tls,
+    Done,
+}
+
+impl<'a> Tracker<'a> {
+    /// Creates a tracker for a tunnel in which nothing has been sent.
+    #[must_use]
+    pub fn new(expected: Expected<'a>) -> Self {
+        let state = if expected == Expected::Any { State::Done } else { State::Start };
+        let (client, server) = Default::default();
+        Self { expected, state, pending: Vec::new(), client, server, hellos: 0, retry_requested: false }
+    }
+
+    /// Consumes bytes from the client.
+    ///
+    /// # Errors
+    /// Returns the violation. The tunnel must then be closed without forwarding anything more.
+    pub fn client_sent(&mut self, mut bytes: &[u8]) -> Result<(), Violation> {
+        self.pending.extend_from_slice(bytes);
+        while let ([first, rest @ ..], false) = (bytes, self.is_done()) {
+            if self.state == State::Start {
+                self.client.header.push(*first);
+                bytes = rest;
+                self.read_start()?;
+            } else if self.client.advance(&mut bytes) {
+                self.read_client_messages()?;
+            } else if self.state == State::Tls {
+                return Err(Violation::Malformed);
+            } else {
+                self.state = State::Done;
+            }
+        }
+        if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(Violation::TooLong) } else { Ok(()) }
+    }
+
+    /// Notes that the client has finished sending.
+    ///
+    /// # Errors
+    /// Returns [`Violation::Malformed`] if it stopped within a ClientHello.
+    pub fn client_closed(&mut self) -> Result<(), Violation> {
+        if self.is_withholding() {
+            return Err(Violation::Malformed);
+        }
+        self.state = State::Done;
+        Ok(())
+    }
+
+    /// Observes bytes from the server, which the caller forwards unchanged. An empty slice means end of stream.
+    pub fn server_sent(&mut self, mut bytes: &[u8]) {
+        if self.hellos == 0 {
+            return;
+        }
+        if bytes.is_empty() {
+            self.state = State::Done;
+        }
+        while let ([first, rest @ ..], false) = (bytes, self.is_done() || self.retry_requested) {
+            // PostgreSQL's reply to a request that the client pipelined with its ClientHello.
+            if self.server.is_at_boundary() && matches!(first, b'S' | b'N') {
+                bytes = rest;
+                continue;
+            }
+            let is_record = self.server.advance(&mut bytes);
+            match self.server.handshake[..] {
+                _ if !is_record => self.state = State::Done,
+                [] | [0] | [0, 0] | [0, 0, 0] => {}
+                [SERVER_HELLO, ..] => match self.server.handshake.get(SESSION_ID - RETRY.len()..SESSION_ID) {
+                    None => {}
+                    Some(random) if random == RETRY && self.hellos < 2 => self.retry_requested = true,
+                    Some(_) => self.state = State::Done,
+                },
+                _ => self.state = State::Done,
+            }
+        }
+    }
+
+    /// Takes the client bytes that may be forwarded now.
+    pub fn take_checked(&mut self) -> Vec<u8> {
+        if self.is_withholding() { Vec::new() } else { std::mem::take(&mut self.pending) }
+    }
+
+    /// Returns whether [`Self::take_checked`] would yield what is probably the first part of a ClientHello.
+    #[must_use]
+    pub fn has_likely_hello_prefix(&self) -> bool {
+        matches!(self.state, State::Start | State::Undecided)
+            && matches!(self.pending[..], [HANDSHAKE] | [HANDSHAKE, 3, ..])
+            && self.pending.len() < HELLO_MAX
+    }
+
+    /// Returns whether the rest of the tunnel needs no checks.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.state == State::Done
+    }
+
+    fn is_withholding(&self) -> bool {
+        self.state == State::Tls && !self.client.handshake.is_empty()
+    }
+
+    /// Classifies the first bytes of the stream, or those after a PostgreSQL request.
+    fn read_start(&mut self) -> Result<(), Violation> {
+        match self.client.header[..] {
+            [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
+            // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == Expected::NoTls => self.state = State::Done,
+            [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
+            // Servers disagree on where a request with another length ends.
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(Violation::Malformed),
+            [0, ..] if self.client.header.len() < 8 => {}
+            // An SSL 2.0 hello that offers TLS (RFC 5246, appendix E.2). It has no extensions.
+            [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, 1] | [0x80..=0xff, _, 1, 3] => {}
+            [0x80..=0xff, _, 1, 3, 0..=4] => {
+                self.check_name(None)?;
+                self.state = State::Done;
+            }
+            _ => self.state = State::Done,
+        }
+        Ok(())
+    }
+
+    fn read_client_messages(&mut self) -> Result<(), Violation> {
+        while let (Some(&[kind, high, middle, low]), false) = (self.client.handshake.first_chunk(), self.is_done()) {
+            if kind != CLIENT_HELLO {
+                // Either this is not TLS, or the handshake has moved past the hellos.
+                self.state = State::Done;
+                break;
+            }
+            if self.state == State::Undecided && !reaches_extensions(&self.client.handshake) {
+                break;
+            }
+            self.state = State::Tls;
+            if self.expected == Expected::NoTls {
+                return Err(Violation::UnexpectedTls);
+            }
+            let length = 4 + (usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low));
+            let length16 = u16::try_from(length).ok().filter(|_| length <= HELLO_MAX).ok_or(Violation::TooLong)?;
+            let Some(hello) = self.client.handshake.get(..length) else { break };
+            match parse(&[&[HANDSHAKE, 3, 1], &length16.to_be_bytes()[..], hello].concat()) {
+                Parsed::Hello(name) => self.check_name(name)?,
+                Parsed::Incomplete | Parsed::Rejected(_) => return Err(Violation::Malformed),
+            }
+            self.client.consume(length);
+            self.hellos += 1;
+            if self.retry_requested {
+                self.state = State::Done;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_name(&self, name: Option<String>) -> Result<(), Violation> {
+        match (self.expected, name) {
+            (Expected::NoTls, _) => Err(Violation::UnexpectedTls),
+            (Expected::Name(_), None) => Err(Violation::NoName),
+            (Expected::Name(host) | Expected::NameIfPresent(host), Some(name)) if name != host => {
+                Err(Violation::WrongName(name))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Reassembles the handshake stream from the TLS records of one direction.
+#[derive(Default)]
+struct Records {
+    /// The part of the next record header that has arrived.
+    header: Vec<u8>,
+    is_handshake: bool,
+    /// Payload bytes left in the current record.
+    remaining: usize,
+    /// Handshake bytes that have not been consumed.
+    handshake: Vec<u8>,
+}
+
+impl Records {
+    /// Consumes one header byte or a run of payload. Returns false if the bytes are not TLS records.
+    fn advance(&mut self, bytes: &mut &[u8]) -> bool {
+        let (taken, rest) = bytes.split_at(self.remaining.max(1).min(bytes.len()));
+        *bytes = rest;
+        if self.remaining > 0 {
+            self.remaining -= taken.len();
+            if self.is_handshake {
+                self.handshake.extend_from_slice(taken);
+                self.consume(0);
+            }
+            return true;
+        }
+        self.header.extend_from_slice(taken);
+        if let [kind, _, _, high, low] = self.header[..] {
+            (self.is_handshake, self.remaining) = (kind == HANDSHAKE, u16::from_be_bytes([high, low]).into());
+            self.header.clear();
+        }
+        matches!(self.header.first(), None | Some(CHANGE_CIPHER_SPEC..=HEARTBEAT))
+    }
+
+    /// Drops `length` handshake bytes and any HelloRequests after them.
+    fn consume(&mut self, length: usize) {
+        let ignored = self.handshake[length..].chunks(4).take_while(|message| **message == HELLO_REQUEST).count();
+        self.handshake.drain(..length + 4 * ignored);
+    }
+
+    fn is_at_boundary(&self) -> bool {
+        self.remaining == 0 && self.header.is_empty()
+    }
+}
+
+/// Returns whether `hello` includes the session ID, cipher suites and compression methods that it announces.
+fn reaches_extensions(hello: &[u8]) -> bool {
+    let rest = hello.get(SESSION_ID..).and_then(|fields| {
+        [1, 2, 1].into_iter().try_fold(fields, |fields, width| {
+            let (length, rest) = fields.split_at_checked(width)?;
+            rest.get(length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))..)
+        })
+    });
+    rest.is_some()
+}
+
+#[cfg(test)]
+mod tests;
