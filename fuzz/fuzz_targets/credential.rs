@@ -1,4 +1,4 @@
-//! Any head and body through every form of a credential: the value is where the form says, and no placeholder is left anywhere.
+//! Any head and body through every form of a credential: the value is where the form says, and no placeholder is left in the head.
 #![no_main]
 
 use std::time::SystemTime;
@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request};
 use libfuzzer_sys::fuzz_target;
 use nova_policy::data::{BodyKind, CredentialForm, Places};
-use nova_supervisor::credentials::{Body, Credential, Injection, PREFIX, is_in_head};
+use nova_supervisor::credentials::{Body, Credential, Injection, is_in_head};
 
 /// Holds no placeholder itself, so that one that is found was left.
 const TEXT: &str = "user:s3cr3t \"&=%";
@@ -24,13 +24,18 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(is_in_head(&head), None, "{form:?}");
         match todo {
             Body::Fill(kind) => {
-                if let Ok(filled) = injection.fill(&mut head, kind, body.to_vec()) {
-                    assert!(!filled.windows(PREFIX.len()).any(|text| text == PREFIX.as_bytes()));
-                    assert_eq!(head.headers["content-length"], filled.len().to_string());
+                if let Ok(filled) = injection.fill(&mut head, kind, body.to_vec(), 1 << 20) {
+                    assert_eq!(injection.fill(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(), Ok(&filled));
                 }
             }
             Body::Sign => assert_eq!(injection.sign(&mut head, body), Ok(())),
-            Body::Pass | Body::Watch => {}
+            Body::SignChunks => {
+                // Chunked bodies span lines, so they follow the first NUL of the input.
+                let chunks = data.splitn(2, |&byte| byte == 0).last().unwrap_or_default();
+                let signed = injection.chunk_signer(&head).ok().and_then(|mut signer| signer.push(chunks));
+                assert!(signed.is_none_or(|signed| signed.len() <= chunks.len()));
+            }
+            Body::Pass => {}
         }
     }
 });

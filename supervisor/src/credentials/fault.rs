@@ -1,7 +1,5 @@
 //! Why a request is refused instead of getting its credential.
 
-use super::placeholder::Unfilled;
-
 /// Why a request does not get its credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -9,13 +7,13 @@ pub enum Fault {
     Placeholder,
     /// The declaration or the value is not what its form needs.
     Form,
-    /// The body is longer than [`super::BODY_MAX`], or would be with its placeholders replaced.
+    /// The body is longer than the buffer limit, or would be with its placeholders replaced.
     BodySize,
     /// The head would be longer than 72 KiB with its credential in it, or its target than 64 KiB.
     HeadSize,
     /// The body is compressed, so nobody can look into it.
     BodyEncoding,
-    /// The app signed every chunk of its body, with a key that is not the credential.
+    /// The body has chunk signatures that cannot be replaced: an event stream, SigV4a, or invalid framing.
     ChunkSignatures,
 }
 
@@ -30,16 +28,6 @@ impl Fault {
             Self::HeadSize => "credential_head_size",
             Self::BodyEncoding => "credential_body_encoding",
             Self::ChunkSignatures => "credential_chunk_signatures",
-        }
-    }
-}
-
-impl Unfilled {
-    /// The fault of the request, where `too_long` is the one for a text that would become too long.
-    pub(super) fn or(self, too_long: Fault) -> Fault {
-        match self {
-            Self::Foreign => Fault::Placeholder,
-            Self::TooLong => too_long,
         }
     }
 }

@@ -19,12 +19,9 @@ use zeroize::Zeroizing;
 
 use super::fault::Fault;
 use super::placeholder;
-use super::sigv4::{self, Payload};
+use super::sigv4::{self, ChunkSigner, Payload};
 use super::{Credential, fill};
 use crate::headers::remove_spellings;
-
-/// Longest body of an app in which placeholders are replaced, before and after that, or that is hashed for a signature.
-pub const BODY_MAX: usize = 1024 * 1024;
 
 /// Longest head, in bytes, after its placeholders were replaced.
 const HEAD_MAX: usize = 72 * 1024;
@@ -47,8 +44,8 @@ pub struct Injection<'a> {
 pub enum Body {
     /// Nothing.
     Pass,
-    /// Pass it, and break off if a placeholder comes.
-    Watch,
+    /// Stream it through [`Injection::chunk_signer`].
+    SignChunks,
     /// Read it whole, then [`Injection::fill`] it.
     Fill(BodyKind),
     /// Read it whole, then [`Injection::sign`] it.
@@ -113,11 +110,10 @@ impl Injection<'_> {
     /// The body with its placeholders replaced.
     ///
     /// # Errors
-    /// A placeholder of another credential is in it, or it would be longer than [`BODY_MAX`].
-    pub fn fill(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>) -> Result<Bytes, Fault> {
+    /// Fails if the result would be longer than `limit` bytes.
+    pub fn fill(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>, limit: usize) -> Result<Bytes, Fault> {
         let value = fill::in_body(kind, self.held.value.text().ok_or(Fault::Form)?);
-        let filled = placeholder::replaced(&body, self.held.name(), &value, BODY_MAX);
-        let filled = filled.map_err(|unfilled| unfilled.or(Fault::BodySize))?;
+        let filled = placeholder::replaced(&body, self.held.name(), &value, limit).map_err(|_| Fault::BodySize)?;
         let filled = filled.map_or_else(|| Bytes::from(body), Bytes::from_owner);
         set_length(head, filled.len());
         Ok(filled)
@@ -132,6 +128,14 @@ impl Injection<'_> {
         self.signed(head, &Payload::of(body))
     }
 
+    /// Creates the signer for the body of a request whose `head` has been signed.
+    ///
+    /// # Errors
+    /// Fails if the credential or the head is not of the `sigv4` form.
+    pub fn chunk_signer(&self, head: &Parts) -> Result<ChunkSigner, Fault> {
+        self.held.value.keys().and_then(|keys| ChunkSigner::new(&head.headers, keys)).ok_or(Fault::Form)
+    }
+
     fn signed(&self, head: &mut Parts, payload: &Payload) -> Result<(), Fault> {
         let (Some(keys), CredentialForm::Sigv4 { region, service }) = (self.held.value.keys(), self.form) else {
             return Err(Fault::Form);
@@ -143,9 +147,16 @@ impl Injection<'_> {
         for name in &sigv4::REPLACED {
             remove_spellings(&mut head.headers, name);
         }
+        if let Some(query) = head.uri.query().and_then(sigv4::without_presignature) {
+            let path = head.uri.path().to_owned();
+            set_target(head, &[&path, if query.is_empty() { "" } else { "?" }, &query])?;
+        }
         refuse_placeholders(head)?;
         match sigv4::payload(&head.headers, service)? {
-            Some(payload) => self.signed(head, &payload).map(|()| Body::Pass),
+            Some(payload) => {
+                self.signed(head, &payload)?;
+                Ok(if payload.has_signed_chunks() { Body::SignChunks } else { Body::Pass })
+            }
             None => Ok(Body::Sign),
         }
     }

@@ -37,8 +37,8 @@ pub use self::echo::{Said, Search, Secret};
 pub use self::fault::Fault;
 use self::folder::Folder;
 pub use self::folder::SourceError;
-pub use self::forms::{BODY_MAX, Body, Injection};
-pub use self::placeholder::{PREFIX, Watch, first_name, in_headers, is_in_head};
+pub use self::forms::{Body, Injection};
+pub use self::placeholder::{PREFIX, first_name, is_in_head};
 pub use self::value::{Value, ValueError};
 use self::vault::Vault;
 

@@ -1,8 +1,9 @@
 //! What an app writes where a credential belongs: `nova_credential_<name>`, in letters that no encoding of a header, a URL, a
 //! form or JSON changes. The name ends at the first letter that no name has.
 //!
-//! A placeholder is no secret. It is refused wherever it is not replaced, because a call that was meant to carry a credential
-//! would only fail elsewhere, and because whoever tries it at other hosts is worth a line in the log.
+//! A placeholder is not secret. In a request head it is refused wherever it is not replaced: the call would fail upstream
+//! anyway, and an attempt to use it at another host belongs in the audit log. Bodies may quote placeholders, as LLM
+//! prompts do, and are left alone unless the credential declares their media type.
 
 use std::sync::LazyLock;
 
@@ -27,47 +28,50 @@ pub fn first_name(text: &[u8]) -> Option<&str> {
     std::str::from_utf8(&text[start..start + len]).ok()
 }
 
-/// Why the placeholders in a text are not replaced.
+/// The text would exceed its size limit with the placeholders replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unfilled {
-    /// A placeholder of another credential than the one that may be here.
-    Foreign,
-    /// The text would become too long.
-    TooLong,
+pub(super) struct TooLong;
+
+/// Returns whether `text` contains a placeholder for a credential other than `name`.
+pub(super) fn has_foreign(text: &[u8], name: &str) -> bool {
+    FINDER.find_iter(text).any(|at| first_name(&text[at..]) != Some(name))
 }
 
-/// `text` with every placeholder of `name` replaced by `value`, at most `most` bytes; `None` when there is no placeholder at all.
-/// A placeholder is short and a value may be long, so the length is checked before memory is allocated.
+/// Replaces the placeholders for `name` with `value`, and returns `None` if there are none. A value may be much longer
+/// than its placeholder, so the length is checked against `limit` before allocating.
 pub(super) fn replaced(
     text: &[u8],
     name: &str,
     value: &[u8],
-    most: usize,
-) -> Result<Option<Zeroizing<Vec<u8>>>, Unfilled> {
-    let whole = PREFIX.len() + name.len();
-    let mut count = 0;
-    for at in FINDER.find_iter(text) {
-        if first_name(&text[at..]) != Some(name) {
-            return Err(Unfilled::Foreign);
-        }
-        count += 1;
-    }
+    limit: usize,
+) -> Result<Option<Zeroizing<Vec<u8>>>, TooLong> {
+    let width = PREFIX.len() + name.len();
+    let own = || {
+        // A name that ends in `nova` overlaps a prefix that follows it.
+        let mut end = 0;
+        FINDER.find_iter(text).filter(move |&at| {
+            let is_own = at >= end && first_name(&text[at..]) == Some(name);
+            end = if is_own { at + width } else { end };
+            is_own
+        })
+    };
+    let count = own().count();
     if count == 0 {
         return Ok(None);
     }
-    let length = text.len() - count * whole + count * value.len();
-    if length > most {
-        return Err(Unfilled::TooLong);
+    let length = text.len() - count * width + count * value.len();
+    if length > limit {
+        return Err(TooLong);
     }
     // One allocation: a buffer that grows would leave copies of the value behind.
     let mut filled = Zeroizing::new(Vec::with_capacity(length));
-    let mut rest = text;
-    while let Some(at) = FINDER.find(rest) {
-        filled.extend_from_slice(&rest[..at]);
+    let mut copied = 0;
+    for at in own() {
+        filled.extend_from_slice(&text[copied..at]);
         filled.extend_from_slice(value);
-        rest = &rest[at + whole..];
+        copied = at + width;
     }
-    filled.extend_from_slice(rest);
+    filled.extend_from_slice(&text[copied..]);
     Ok(Some(filled))
 }
 
@@ -81,8 +85,7 @@ pub fn is_in_head(head: &Parts) -> Option<String> {
 }
 
 /// The name in the first placeholder of header fields.
-#[must_use]
-pub fn in_headers(headers: &HeaderMap) -> Option<String> {
+pub(super) fn in_headers(headers: &HeaderMap) -> Option<String> {
     headers.iter().find_map(|(name, value)| in_field(name, value))
 }
 
@@ -113,41 +116,13 @@ pub(super) fn unescaped(text: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Looks for a placeholder in a body that passes in pieces.
-#[derive(Debug, Default, Clone)]
-pub struct Watch {
-    /// The end of what has passed, as far as a placeholder could have begun in it.
-    end: Vec<u8>,
-}
-
-impl Watch {
-    /// Whether a placeholder is in the body so far, `piece` included. The begin of the placeholder may have passed.
-    #[must_use]
-    pub fn sees(&mut self, piece: &[u8]) -> bool {
-        let most = PREFIX.len() - 1;
-        let seam = &piece[..piece.len().min(most)];
-        self.end.extend_from_slice(seam);
-        if FINDER.find(&self.end).is_some() || FINDER.find(piece).is_some() {
-            return true;
-        }
-        if piece.len() > most {
-            self.end.clear();
-            self.end.extend_from_slice(&piece[piece.len() - most..]);
-        } else {
-            let surplus = self.end.len().saturating_sub(most);
-            self.end.drain(..surplus);
-        }
-        false
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
-    fn all(text: &str) -> Result<Option<String>, Unfilled> {
+    fn all(text: &str) -> Result<Option<String>, TooLong> {
         replaced(text.as_bytes(), "key", b"S3CRET", 1024)
             .map(|filled| filled.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
@@ -157,13 +132,11 @@ mod tests {
         assert_eq!(all("a nova_credential_key, nova_credential_key"), Ok(Some("a S3CRET, S3CRET".to_owned())));
         assert_eq!(all("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
         assert_eq!(all("nothing here"), Ok(None));
-        for foreign in [
-            "nova_credential_",
-            "nova_credential_keys",
-            "nova_credential_key nova_credential_other",
-            "nova_credential_KEY",
-        ] {
-            assert_eq!(all(foreign), Err(Unfilled::Foreign), "{foreign}");
+        let overlapping = replaced(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
+        assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
+        for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
+            assert_eq!(all(&format!("nova_credential_key {foreign}")), Ok(Some(format!("S3CRET {foreign}"))));
+            assert!(has_foreign(foreign.as_bytes(), "key"), "{foreign}");
         }
     }
 
@@ -174,30 +147,17 @@ mod tests {
         let fill =
             |most| replaced(text.as_bytes(), "key", b"1234567", most).map(|filled| filled.map(|filled| filled.len()));
         assert_eq!(fill(becomes), Ok(Some(becomes)));
-        assert_eq!(fill(becomes - 1), Err(Unfilled::TooLong));
+        assert_eq!(fill(becomes - 1), Err(TooLong));
         assert_eq!(replaced(b"nothing to fill", "key", b"1234567", 0), Ok(None), "it is as long as it was");
     }
 
     proptest! {
         #[test]
-        fn fuzz_smoke_a_body_is_watched_the_same_however_it_is_cut(
-            before in "[nova_credtil ]{0,40}", has in any::<bool>(), after in "[nova_credtil ]{0,40}", cuts in prop::collection::vec(0..80usize, 0..6),
-        ) {
-            let text = format!("{before}{}{after}", if has { PREFIX } else { "" });
-            let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(text.len())).chain([0, text.len()]).collect();
-            cuts.sort_unstable();
-            let mut watch = Watch::default();
-            let seen = cuts.windows(2).any(|cut| watch.sees(&text.as_bytes()[cut[0]..cut[1]]));
-            prop_assert_eq!(seen, text.contains(PREFIX));
-        }
-
-        #[test]
-        fn fuzz_smoke_what_is_filled_holds_no_placeholder_and_everything_else(text in "([a-z_ -]|nova_credential_(key)?){0,12}") {
+        fn fuzz_smoke_replacement_changes_nothing_else(text in "([a-z_ -]|nova_credential_(key)?){0,12}") {
             let once = replaced(text.as_bytes(), "key", b"\x01", 1024);
             if let Ok(Some(filled)) = once {
                 let shown = String::from_utf8_lossy(&filled).replace('\u{1}', "nova_credential_key");
                 prop_assert_eq!(shown, text);
-                prop_assert!(first_name(&filled).is_none());
             }
         }
     }

@@ -1,9 +1,11 @@
 //! Signature Version 4 of AWS, in the `Authorization` field.
 //!
-//! `host`, `content-type` and every `x-amz-*` field are signed; other fields may change on the way. The path of S3 is escaped
+//! `host`, `content-type`, `content-md5` and every `x-amz-*` field are signed; other fields may change on the way. The path of S3 is escaped
 //! once, that of all other services twice. Over TLS nobody but AWS needs the hash of a body: S3 takes `UNSIGNED-PAYLOAD`, so that
 //! uploads pass as they come; other services want the hash, so their bodies are read first. A hash that the app sent is kept,
 //! since it says nothing about who signs.
+
+mod chunks;
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -15,6 +17,7 @@ use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use zeroize::Zeroizing;
 
+pub use self::chunks::ChunkSigner;
 use super::fault::Fault;
 use super::fill;
 use super::placeholder::unescaped;
@@ -29,6 +32,23 @@ pub(super) static REPLACED: [HeaderName; 3] = [header::AUTHORIZATION, DATE, TOKE
 /// Payloads that are not hashed, and not signed piece by piece either.
 const UNSIGNED: [&str; 2] = ["UNSIGNED-PAYLOAD", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"];
 
+/// Payloads in `aws-chunked` framing with a signature on each chunk.
+const SIGNED_CHUNKS: [&str; 2] = ["STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"];
+/// Query parameters of a presigned URL in signature versions 4 and 2. The first of each list identifies the version.
+const PRESIGNATURES: [&[&str]; 2] = [
+    &[
+        "X-Amz-Algorithm",
+        "X-Amz-Credential",
+        "X-Amz-Date",
+        "X-Amz-Expires",
+        "X-Amz-SignedHeaders",
+        "X-Amz-Signature",
+        "X-Amz-Security-Token",
+        "X-Amz-Content-Sha256",
+    ],
+    &["AWSAccessKeyId", "Expires", "Signature", "X-Amz-Security-Token"],
+];
+
 /// What a signature says of the body: a hash in hex, or a word of AWS.
 pub struct Payload(String);
 
@@ -37,14 +57,31 @@ impl Payload {
     pub(super) fn of(body: &[u8]) -> Self {
         Self(sha256_hex(body))
     }
+
+    pub(super) fn has_signed_chunks(&self) -> bool {
+        SIGNED_CHUNKS.contains(&self.0.as_str())
+    }
+}
+
+/// Removes the signature from the query of a presigned URL, because AWS rejects a request with two signatures.
+/// Returns `None` for any other query.
+pub(super) fn without_presignature(query: &str) -> Option<String> {
+    let is_one_of = |pair: &str, names: &[&str]| {
+        let name = pair.split('=').next().unwrap_or_default();
+        names.iter().any(|known| known.eq_ignore_ascii_case(name))
+    };
+    let names = PRESIGNATURES.into_iter().find(|names| query.split('&').any(|pair| is_one_of(pair, &names[..1])))?;
+    Some(query.split('&').filter(|pair| !is_one_of(pair, names)).collect::<Vec<_>>().join("&"))
 }
 
 /// What the signature can say of the body before any of it has come; `None`: the body must be read first.
 pub(super) fn payload(headers: &HeaderMap, service: &str) -> Result<Option<Payload>, Fault> {
     let said = headers.get(&CONTENT_HASH).map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
     match said.as_deref() {
-        Some(word) if UNSIGNED.contains(&word) || is_hash(word) => Ok(Some(Payload(word.to_owned()))),
-        // A signature over each chunk, with a key that is not the one that signs the head.
+        Some(word) if UNSIGNED.contains(&word) || SIGNED_CHUNKS.contains(&word) || is_hash(word) => {
+            Ok(Some(Payload(word.to_owned())))
+        }
+        // Event streams and SigV4a.
         Some(_) => Err(Fault::ChunkSignatures),
         None if is_s3(service) => Ok(Some(Payload(UNSIGNED[0].to_owned()))),
         None => Ok(None),
@@ -72,23 +109,25 @@ pub(super) fn sign(
     }
     let scope = format!("{}/{region}/{service}/aws4_request", time.get(..8)?);
     let (request, names) = canonical(head, payload, is_s3(service), is_signed);
-    let signature = signature(&request, &time, &scope, keys, region, service)?;
+    let signature = signature(&request, &time, &scope, keys);
     let text = format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", keys.id);
     head.headers.insert(header::AUTHORIZATION, fill::secret_value(b"", text.as_bytes()).ok()?);
     Some(())
 }
 
-fn signature(request: &str, time: &str, scope: &str, keys: &Keys, region: &str, service: &str) -> Option<String> {
+fn signature(request: &str, time: &str, scope: &str, keys: &Keys) -> String {
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256_hex(request.as_bytes()));
-    let mut first = Zeroizing::new(Vec::with_capacity(4 + keys.secret.len()));
-    first.extend_from_slice(b"AWS4");
-    first.extend_from_slice(&keys.secret);
-    let chain = [time.get(..8)?, region, service, "aws4_request", &text];
-    let last = chain.into_iter().fold(first, |key, text| {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes());
-        Zeroizing::new(tag.as_ref().to_vec())
-    });
-    Some(hex::encode(&*last))
+    hex::encode(&*hmac_sha256(&signing_key(keys, scope), &text))
+}
+
+/// Derives the key for a scope of the form `date/region/service/aws4_request`.
+fn signing_key(keys: &Keys, scope: &str) -> Zeroizing<Vec<u8>> {
+    let secret = Zeroizing::new([b"AWS4", &keys.secret[..]].concat());
+    scope.split('/').fold(secret, |key, part| hmac_sha256(&key, part))
+}
+
+fn hmac_sha256(key: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
+    Zeroizing::new(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec())
 }
 
 /// The canonical request, which both sides hash, and the names of the signed fields. It may contain a session token.
@@ -147,7 +186,9 @@ fn push_values(values: GetAll<'_, HeaderValue>, text: &mut String) {
 }
 
 fn canonical_path(path: &str, once: bool) -> String {
-    let bytes = if once { unescaped(path.as_bytes()) } else { path.as_bytes().to_vec() };
+    let mut bytes = if once { unescaped(path.as_bytes()) } else { path.as_bytes().to_vec() };
+    // Services other than S3 merge repeated slashes before they verify.
+    bytes.dedup_by(|next, previous| !once && (*previous, *next) == (b'/', b'/'));
     bytes.into_iter().fold(String::with_capacity(path.len()), |mut text, byte| {
         if byte == b'/' {
             text.push('/')
@@ -177,7 +218,7 @@ fn canonical_query(query: &str) -> String {
 }
 
 fn is_signed(name: &HeaderName) -> bool {
-    name == header::HOST || name == header::CONTENT_TYPE || name.as_str().starts_with("x-amz-")
+    name == header::HOST || name == header::CONTENT_TYPE || name == "content-md5" || name.as_str().starts_with("x-amz-")
 }
 
 fn is_s3(service: &str) -> bool {

@@ -101,10 +101,10 @@ fn declared<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Optio
     declared.hosts.iter().any(|listed| listed == host).then_some(declared)
 }
 
-/// Whether the call is a request without an upgrade, and leaves in TLS that the supervisor starts and verifies by the
+/// Whether the call is a request, and leaves in TLS that the supervisor starts and verifies by the
 /// call's host name.
 fn goes_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
-    let is_request = (input.direction(), input.phase(), input.upgrade()) == (Direction::Egress, Phase::Request, None);
+    let is_request = (input.direction(), input.phase()) == (Direction::Egress, Phase::Request);
     let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| is_request) else { return false };
     let target = policy.egress_target(input.workload(), &decision.rule_id, host, port);
     matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, .. }))

@@ -1,54 +1,49 @@
 //! The last step before a permitted request is sent: it gets the credential of its permit. A request whose permit has
-//! no credential must not contain a placeholder, wherever it goes.
-//!
-//! All heads are searched for placeholders. Bodies are searched only if the pod may use a credential of that form,
-//! since other apps know of no placeholder: such a body passes as it comes, and breaks off at the first placeholder.
+//! no credential must not have a placeholder in its head, wherever it goes.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use http::request::Parts;
 use http::{HeaderValue, Request, header};
-use nova_policy::data::CredentialForm;
+use http_body_util::BodyExt;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Guest;
 use crate::audit::Record;
 use crate::conn::body::{ReadError, RequestBody};
 use crate::copy::Forward;
-use crate::credentials::{BODY_MAX, Body, Fault, Injection, Secret, is_in_head};
+use crate::credentials::{Body, Fault, Injection, Secret, is_in_head};
 use crate::decide::Permit;
 use crate::reason::Reason;
-use crate::state::endpoint::EndpointSpec;
+
+/// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Gives the head its credential, and says what is to be done with the body. The head is as it will be sent; nothing but
 /// [`complete`] may change it afterwards.
 ///
 /// # Errors
 /// Why the request must not be sent; the record has the detail.
-pub(super) fn give(permit: &Permit, head: &mut Parts, record: &mut Record) -> Result<Body, Reason> {
-    let body = match injection(permit) {
-        Some(injection) => injection.into_head(head).map_err(|fault| refused(fault, record))?,
-        None => match is_in_head(head) {
-            None => Body::Pass,
-            Some(name) => {
-                // Only declared names go into the record, none that an app makes up.
-                if permit.policy().data().credentials.contains_key(&name) {
-                    record.credential(&name);
-                }
-                return Err(refused(Fault::Placeholder, record));
-            }
-        },
+pub(super) fn give(
+    permit: &Permit,
+    head: &mut Parts,
+    body: RequestBody,
+    record: &mut Record,
+) -> Result<(RequestBody, Body), Reason> {
+    let Some(injection) = injection(permit) else {
+        let Some(name) = is_in_head(head) else { return Ok((body, Body::Pass)) };
+        // Only declared names go into the record, none that an app makes up.
+        if permit.policy().data().credentials.contains_key(&name) {
+            record.credential(&name);
+        }
+        return Err(refused(Fault::Placeholder, record));
     };
-    let watches = body == Body::Pass && knows_placeholders(permit, record.endpoint());
-    Ok(if watches { Body::Watch } else { body })
-}
-
-/// Whether the pod may use a credential that replaces a placeholder.
-fn knows_placeholders(permit: &Permit, endpoint: &EndpointSpec) -> bool {
-    let declared = &permit.policy().data().credentials;
-    let form = |name: &String| declared.get(name).map(|declared| &declared.form);
-    endpoint.credentials.iter().any(|name| matches!(form(name), Some(CredentialForm::Placeholder(_))))
+    let injected = injection.into_head(head).and_then(|todo| match todo {
+        Body::SignChunks => Ok((body.signed_by(injection.chunk_signer(head)?), Body::Pass)),
+        todo => Ok((body, todo)),
+    });
+    injected.map_err(|fault| refused(fault, record))
 }
 
 /// Reads the whole body, then replaces the placeholders in it, or signs it.
@@ -74,7 +69,7 @@ pub(super) async fn complete(
     // A signature holds the time at which it is sent.
     let injection = Injection { now: SystemTime::now(), ..injection };
     let whole = match todo {
-        Body::Fill(kind) => injection.fill(&mut head, kind, whole),
+        Body::Fill(kind) => injection.fill(&mut head, kind, whole, guest.spec.limits.buffered_body_bytes),
         _ => injection.sign(&mut head, &whole).map(|()| whole.into()),
     };
     let whole = whole.map_err(|fault| refused(fault, record))?;
@@ -99,16 +94,21 @@ fn injection(permit: &Permit) -> Option<Injection<'_>> {
 /// Reads the whole body. An endpoint holds a few at a time, so that one app cannot fill the node's memory; others wait.
 async fn read(
     guest: &Guest,
-    body: RequestBody,
+    mut body: RequestBody,
     record: &mut Record,
 ) -> Result<(Vec<u8>, OwnedSemaphorePermit), Reason> {
     let places = Arc::clone(&guest.endpoint.whole_bodies);
     // A body that has a place must go on within this time, so waiting for a place takes no longer either.
     let place = tokio::time::timeout(guest.spec.limits.body_time, places.acquire_owned()).await;
     let place = place.map_err(|_| Reason::BodyTimeout)?.map_err(|_| Reason::EndpointNotReady)?;
-    match body.read(BODY_MAX).await {
+    match body.read(guest.spec.limits.buffered_body_bytes).await {
         Ok(whole) => Ok((whole, place)),
-        Err(ReadError::TooLong) => Err(refused(Fault::BodySize, record)),
+        Err(ReadError::TooLong) => {
+            drop(place);
+            let _ =
+                tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+            Err(refused(Fault::BodySize, record))
+        }
         Err(ReadError::Late) => Err(Reason::BodyTimeout),
         Err(ReadError::Broken) => Err(Reason::Aborted),
     }
@@ -118,8 +118,7 @@ fn refused(fault: Fault, record: &mut Record) -> Reason {
     record.detail(fault.as_str());
     match fault {
         Fault::Placeholder => Reason::CredentialNotGranted,
-        Fault::Form | Fault::BodySize | Fault::HeadSize | Fault::BodyEncoding | Fault::ChunkSignatures => {
-            Reason::CredentialUnavailable
-        }
+        Fault::BodySize => Reason::BodyTooLarge,
+        Fault::Form | Fault::HeadSize | Fault::BodyEncoding | Fault::ChunkSignatures => Reason::CredentialUnavailable,
     }
 }

@@ -1,7 +1,7 @@
 //! Credentials: put where the rule says, into what goes over verified TLS to its host, and into nothing else.
 
 use std::io::{Read, Write};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nova_harness::{
@@ -93,17 +93,14 @@ fn placeholders_that_would_multiply_a_body_or_a_head_cost_no_memory_and_are_refu
             std::thread::spawn(move || ask(&node, &request).status)
         })
         .collect();
-    assert!(asking.into_iter().all(|asked| asked.join().expect("no panic") == 403));
+    assert!(asking.into_iter().all(|asked| asked.join().expect("no panic") == 413));
     let field = format!("Authorization: {}\r\n", "nova_credential_filled ".repeat(1000));
     assert_eq!(ask(&node, &get("filled.test", "/v1/x", &field)).status, 403);
     let query = format!("/v1/x?{}", "key=nova_credential_filled&".repeat(1000));
     assert_eq!(ask(&node, &get("filled.test", &query, "")).status, 403);
     let told = |detail: &'static str| move |line: &serde_json::Value| requests(line) && line["detail"] == detail;
     let lines = [node.audited(8, told("credential_body_size")), node.audited(2, told("credential_head_size"))].concat();
-    assert!(
-        lines.iter().all(|line| is(line, &[("verdict", "deny"), ("reason", "credential_unavailable")])),
-        "{lines:#?}"
-    );
+    assert!(lines.iter().all(|line| is(line, &[("verdict", "deny")])), "{lines:#?}");
     assert_eq!(upstream.accepted(), 0, "nothing was dialled");
     let after = resident();
     // Eight bodies as they came, twice while they are read; filled they would be 1.5 GiB.
@@ -244,8 +241,8 @@ fn redirects_are_passed_on_and_never_followed() {
 }
 
 #[test]
-fn a_declared_body_is_filled_within_its_bound_and_any_other_is_watched() {
-    let node = Node::with(plan());
+fn fills_only_declared_bodies() {
+    let node = Node::with(plan().edit_endpoint("x", json!({"limits": {"max_buffered_body_bytes": 4096}})));
     let upstream = upstream(&node, "filled");
     let json = "Content-Type: application/json\r\n";
     let answer = ask(&node, &post("filled.test", json, r#"{"k": "nova_credential_filled"}"#));
@@ -265,22 +262,45 @@ fn a_declared_body_is_filled_within_its_bound_and_any_other_is_watched() {
     assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
     assert!(upstream.seen()[1].ends_with(r#""filled-\"value\"-2b6d90""#), "{:?}", upstream.seen());
 
-    let (long, text) = ("x".repeat(1024 * 1024 + 1), "Content-Type: text/plain\r\n");
-    for (fields, body, detail) in [
-        (json, long.as_str(), "credential_body_size"),
-        (&format!("{json}Content-Encoding: gzip\r\n"), "x", "credential_body_encoding"),
-        (json, r#"{"k": "nova_credential_bearer"}"#, "placeholder"),
-        (text, "a nova_credential_filled", "placeholder"),
+    let (long, text) = ("x".repeat(4097), "Content-Type: text/plain\r\n");
+    for (fields, body, status, detail) in [
+        (json, long.as_str(), 413, "credential_body_size"),
+        (&format!("{json}Content-Encoding: gzip\r\n"), "x", 403, "credential_body_encoding"),
     ] {
-        let answer = ask(&node, &post("filled.test", fields, body));
-        assert_eq!(answer.status, 403, "{detail}: {answer:?}");
-    }
-    for (detail, count) in [("credential_body_size", 1), ("credential_body_encoding", 1), ("placeholder", 2)] {
-        node.audited(count, |line| requests(line) && is(line, &[("verdict", "deny"), ("detail", detail)]));
+        assert_eq!(ask(&node, &post("filled.test", fields, body)).status, status, "{detail}");
+        node.audited_once(|line| requests(line) && is(line, &[("verdict", "deny"), ("detail", detail)]));
     }
     assert_eq!(upstream.seen().len(), 2, "{:?}", upstream.seen());
-    // A long body of another type passes as it comes.
-    assert_eq!(ask(&node, &post("filled.test", text, &long)).status, 200);
+    for (fields, body) in
+        [(json, r#"{"k": "nova_credential_bearer"}"#), (text, "a nova_credential_filled"), (text, &long)]
+    {
+        assert_eq!(ask(&node, &post("filled.test", fields, body)).status, 200);
+        assert!(upstream.seen().pop().expect("a request").ends_with(&format!("\r\n\r\n{body}")));
+    }
+}
+
+#[test]
+fn injects_into_websocket_handshake_only_if_granted() {
+    let upgrade = json!({"upgrade": ["websocket"]});
+    let node = Node::with(plan().edit_rule("to-bearer", upgrade.clone()).edit_rule("to-db", upgrade));
+    let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nAuthorization: dummy\r\n";
+    for (name, expected) in [("bearer", format!("Bearer {BEARER}")), ("db", "AWS4-HMAC-SHA256 ".to_owned())] {
+        let host = format!("{name}.test");
+        let config = server_config(&nova_harness::issue(&node.web, "spiffe://web/host", &host));
+        let _upstream = Upstream::start(&address(&node, name), move |stream| {
+            let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a server"), stream);
+            let authorization = header(&read_request(&mut stream).expect("a request"), "authorization");
+            let frame = if authorization.is_some_and(|value| value.starts_with(&expected)) { "good" } else { "none" };
+            let response = format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{frame}");
+            let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.read(&mut [0]));
+        });
+        let (mut link, mut frame) = (node.proxy(X), [0; 4]);
+        assert_eq!(answer(&mut link, &get(&host, "/v1/x", handshake)).status, 101);
+        link.read_exact(&mut frame).expect("a frame");
+        assert_eq!(&frame, b"good", "{name}");
+    }
+    let denied = ask(&node, &get("header.test", "/v1/x", handshake));
+    assert!(denied.status == 403 && denied.text().contains("upgrade: [websocket]"), "{denied:?}");
 }
 
 /// Whether a link was answered; if not, sends the next piece of its body.
@@ -361,7 +381,7 @@ fn a_websocket_gets_no_credential_and_takes_no_placeholder_with_it() {
     let hosts = ["bearer", "header", "filled"].map(|name| upstream(&node, name));
     let echo = upstream(&node, "echo");
     let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    // Where a rule has a credential it grants requests alone: what follows a handshake is looked at by nobody.
+    // A rule with a credential but without `upgrade` grants no handshake.
     for name in ["bearer", "header", "filled"] {
         let own = format!("{handshake}Authorization: Token nova_credential_filled\r\n");
         let answer = ask(&node, &get(&format!("{name}.test"), "/v1/x", &own));
@@ -400,63 +420,16 @@ fn a_call_whose_grant_ended_while_its_body_was_read_does_not_go() {
     assert_eq!(upstream.accepted(), 0);
 }
 
-/// A destination that notes every byte and answers nothing.
-fn listener(node: &Node, name: &str) -> (Upstream, Arc<Mutex<Vec<u8>>>) {
-    let who = server_config(&nova_harness::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test")));
-    let heard = Arc::<Mutex<Vec<u8>>>::default();
-    let note = Arc::clone(&heard);
-    let at = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
-    let upstream = Upstream::start(&at, move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
-        let mut stream = StreamOwned::new(server, stream);
-        let mut bytes = [0; 4096];
-        while let Ok(read @ 1..) = stream.read(&mut bytes) {
-            note.lock().expect("no panic").extend(&bytes[..read]);
-        }
-    });
-    (upstream, heard)
-}
-
 #[test]
-fn a_placeholder_in_a_body_that_gets_no_such_credential_ends_the_call_before_its_name_has_gone() {
+fn bodies_may_quote_placeholders() {
     let node = Node::with(plan());
-    let hosts = ["echo", "bearer"].map(|name| (name, listener(&node, name)));
-    let (text, mut sent) = ("a=nova_credential_filled&b", 0);
-    for (name, _) in &hosts {
-        let head = format!("POST http://{name}.test:9443/v1/x HTTP/1.1\r\nHost: {name}.test:9443\r\n");
-        let whole = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
-        let cut = |at: usize| {
-            let (one, two) = text.split_at(at);
-            let chunks = [one, two].map(|part| format!("{:x}\r\n{part}\r\n", part.len())).concat();
-            format!("{head}Transfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n")
-        };
-        let trailers = format!(
-            "{head}Transfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: nova_credential_filled\r\n\r\n"
+    let prompt = r#"{"prompt": "KEY=nova_credential_filled nova_credential_bearer nova_credential_undeclared"}"#;
+    for name in ["echo", "bearer", "aws"] {
+        let upstream = upstream(&node, name);
+        assert_eq!(
+            ask(&node, &post(&format!("{name}.test"), "Content-Type: application/json\r\n", prompt)).status,
+            200
         );
-        for request in [whole, cut(2), cut(3), cut(10), cut(17), cut(18), cut(24), trailers] {
-            let answer = ask(&node, &request);
-            assert_eq!(answer.status, 403, "{request}: {answer:?}");
-            sent += 1;
-        }
+        assert!(upstream.seen()[0].ends_with(prompt), "{name}");
     }
-    let lines = node.audited(sent, |line| requests(line) && is(line, &[("reason", "credential_not_granted")]));
-    // The host has the head by then, or it had not gone yet.
-    let says = |line: &serde_json::Value| line["verdict"] == "error" || line["verdict"] == "deny";
-    assert!(lines.iter().all(|line| line["detail"] == "placeholder" && says(line)), "{lines:#?}");
-    for (name, (upstream, heard)) in &hosts {
-        until(&format!("heads and what is before it go on to {name} as they come"), || {
-            upstream.accepted() > 0 && !heard.lock().expect("no panic").is_empty()
-        });
-        let heard = heard.lock().expect("no panic").clone();
-        assert!(!String::from_utf8_lossy(&heard).contains("nova_credential_"), "{name}");
-    }
-}
-
-#[test]
-fn bodies_of_a_pod_that_has_no_credential_with_a_placeholder_are_not_looked_at() {
-    let node = Node::with(plan_without("filled"));
-    let upstream = upstream(&node, "echo");
-    let answer = ask(&node, &post("echo.test", "", "nova_credential_filled"));
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert!(upstream.seen()[0].ends_with("nova_credential_filled"));
 }

@@ -20,11 +20,18 @@ fn expected(request: &str, payload: &str, service: &str, path: &str, query: &str
     let (time, scope) =
         (field("x-amz-date"), format!("{}/eu-west-1/{service}/aws4_request", &field("x-amz-date")[..8]));
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
+    format!(
+        "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/{scope}, SignedHeaders={signed}, Signature={}",
+        sign(&scope, &text)
+    )
+}
+
+fn sign(scope: &str, text: &str) -> String {
     let mut key = format!("AWS4{AWS}").into_bytes();
-    for part in scope.split('/').chain([text.as_str()]) {
+    for part in scope.split('/').chain([text]) {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
     }
-    format!("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/{scope}, SignedHeaders={signed}, Signature={}", hex::encode(key))
+    hex::encode(key)
 }
 
 #[test]
@@ -66,11 +73,66 @@ fn other_services_get_a_signature_over_the_whole_body_which_is_read_within_its_b
         );
         assert!(seen.ends_with(&format!("\r\n\r\n{body}")), "{seen}");
     }
-    let long = "x".repeat(1024 * 1024 + 1);
-    assert_eq!(ask(&node, &post("db.test", json, &long)).status, 403);
-    node.audited_once(|line| is(line, &[("reason", "credential_unavailable"), ("detail", "credential_body_size")]));
-    let chunks = "X-Amz-Content-Sha256: STREAMING-AWS4-HMAC-SHA256-PAYLOAD\r\n";
-    assert_eq!(ask(&node, &post("db.test", chunks, "x")).status, 403);
+    let events = "X-Amz-Content-Sha256: STREAMING-AWS4-HMAC-SHA256-EVENTS\r\n";
+    assert_eq!(ask(&node, &post("db.test", events, "x")).status, 403);
     node.audited_once(|line| is(line, &[("detail", "credential_chunk_signatures"), ("credential", "db")]));
     assert_eq!(upstream.seen().len(), 2);
+}
+
+#[test]
+fn signs_large_bodies_up_to_the_limit() {
+    let node = Node::with(plan());
+    let upstream = upstream(&node, "db");
+    let image = "x".repeat(2 << 20);
+    assert_eq!(ask(&node, &post("db.test", "", &image)).status, 200);
+    let seen = upstream.seen().remove(0);
+    assert_eq!(header(&seen, "authorization"), Some(expected(&seen, &sha256(&image), "dynamodb", "/v1/x", "")));
+    let response = ask(&node, &post("db.test", "", "").replace("Length: 0", "Length: 40000000"));
+    assert!(response.status == 413 && response.text().contains("max_buffered_body_bytes"), "{response:?}");
+    node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "body_too_large")]));
+}
+
+#[test]
+fn replaces_presigned_url_signature() {
+    let node = Node::with(plan());
+    let upstream = upstream(&node, "aws");
+    for query in [
+        "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=nova_credential_aws&versionId=1&X-Amz-Signature=00",
+        "versionId=1&AWSAccessKeyId=dummy&Signature=00&Expires=1",
+    ] {
+        assert_eq!(ask(&node, &get("aws.test", &format!("/v1/a?{query}"), "")).status, 200);
+        let seen = upstream.seen().pop().expect("a request");
+        assert!(seen.starts_with("GET /v1/a?versionId=1 "), "{seen}");
+        assert_eq!(
+            header(&seen, "authorization"),
+            Some(expected(&seen, "UNSIGNED-PAYLOAD", "s3", "/v1/a", "versionId=1"))
+        );
+    }
+}
+
+#[test]
+fn replaces_chunk_signatures() {
+    const PAYLOAD: &str = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD";
+    let node = Node::with(plan());
+    let upstream = upstream(&node, "aws");
+    let body =
+        |first: &str, last: &str| format!("5;chunk-signature={first}\r\nhello\r\n0;chunk-signature={last}\r\n\r\n");
+    let (headers, dummy) = (format!("X-Amz-Content-Sha256: {PAYLOAD}\r\n"), "0".repeat(64));
+    assert_eq!(ask(&node, &post("aws.test", &headers, &body(&dummy, &dummy))).status, 200);
+    let seen = upstream.seen().remove(0);
+    let authorization = expected(&seen, PAYLOAD, "s3", "/v1/x", "");
+    assert_eq!(header(&seen, "authorization").as_ref(), Some(&authorization));
+    let time = header(&seen, "x-amz-date").expect("a date");
+    let scope = format!("{}/eu-west-1/s3/aws4_request", &time[..8]);
+    let chunk = |previous: &str, data: &str| {
+        sign(
+            &scope,
+            &format!("AWS4-HMAC-SHA256-PAYLOAD\n{time}\n{scope}\n{previous}\n{}\n{}", sha256(""), sha256(data)),
+        )
+    };
+    let first = chunk(&authorization[authorization.len() - 64..], "hello");
+    assert!(seen.ends_with(&body(&first, &chunk(&first, ""))), "{seen}");
+
+    assert_eq!(ask(&node, &post("aws.test", &headers, "not chunks\r\n")).status, 403);
+    node.audited_once(|line| is(line, &[("detail", "credential_chunk_signatures")]));
 }

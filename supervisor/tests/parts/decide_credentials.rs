@@ -81,14 +81,11 @@ fn a_credential_goes_with_nothing_but_requests_over_tls() {
         serde_json::from_value::<NodeData>(data).expect("the data of a bundle")
     };
     let opaque = edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
-    let upgrade =
-        edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["upgrade"] = json!({"websocket": true}));
     let workload = edited(|data| data["targets"]["x"]["x-to-pay"] = json!([]));
     for (rules, input) in [
         (tls("none"), get()),
         (tls("passthrough"), get()),
         (opaque, Input::egress_opaque("x", &Host::parse("pay.example").expect("a host"), 443)),
-        (upgrade, get().with_upgrade("websocket")),
         (workload, get()),
     ] {
         let (refused, line) = asked(&rules, input);

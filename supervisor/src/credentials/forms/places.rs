@@ -84,8 +84,10 @@ impl Room {
 
     /// As [`placeholder::replaced`], within the room that is left.
     fn fill(&mut self, text: &[u8], (name, value): (&str, &[u8])) -> Result<Option<Zeroizing<Vec<u8>>>, Fault> {
-        let filled = placeholder::replaced(text, name, value, text.len() + self.0);
-        let filled = filled.map_err(|unfilled| unfilled.or(Fault::HeadSize))?;
+        if placeholder::has_foreign(text, name) {
+            return Err(Fault::Placeholder);
+        }
+        let filled = placeholder::replaced(text, name, value, text.len() + self.0).map_err(|_| Fault::HeadSize)?;
         self.take(filled.as_ref().map_or(0, |filled| filled.len().saturating_sub(text.len())))?;
         Ok(filled)
     }
@@ -126,11 +128,11 @@ fn fill_query(query: &str, parameter: &str, (name, text): (&str, &[u8]), room: &
     Ok(Query { kept, filled: has_any.then_some(whole) })
 }
 
-/// What is to be done with the body. If the credential does not declare its kind, no placeholder in it may pass.
+/// What is to be done with the body. It passes unchanged unless the credential declares its media type.
 fn body_of(headers: &HeaderMap, places: &Places) -> Result<Body, Fault> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| kind_of(value.to_str().ok()?));
     match kind.filter(|kind| places.body.contains(kind)) {
-        None => Ok(Body::Watch),
+        None => Ok(Body::Pass),
         Some(_) if headers.contains_key(header::CONTENT_ENCODING) => Err(Fault::BodyEncoding),
         Some(kind) => Ok(Body::Fill(kind)),
     }

@@ -84,22 +84,22 @@ fn what_the_app_wrote_in_the_credentials_place_is_replaced() {
 #[test]
 fn a_placeholder_is_filled_in_the_place_that_its_credential_names() {
     let mut one = head("/a", &[("x-api-key", "v=nova_credential_key;"), ("x-api-key", "plain")]);
-    assert_eq!(inject(&places(Some("x-api-key"), None, &[]), &mut one), Ok(Body::Watch));
+    assert_eq!(inject(&places(Some("x-api-key"), None, &[]), &mut one), Ok(Body::Pass));
     assert_eq!(field(&one, "x-api-key"), [format!("v={SECRET};"), "plain".to_owned()]);
     assert!(one.headers["x-api-key"].is_sensitive());
 
     let basic = format!("Basic {}", STANDARD.encode("user:nova_credential_key"));
     let mut two = head("/a", &[("authorization", &basic)]);
-    assert_eq!(inject(&places(Some("authorization"), None, &[]), &mut two), Ok(Body::Watch));
+    assert_eq!(inject(&places(Some("authorization"), None, &[]), &mut two), Ok(Body::Pass));
     assert_eq!(field(&two, "authorization"), [format!("Basic {}", STANDARD.encode(format!("user:{SECRET}")))]);
 
     let mut three = head("/a?x=1&k%65y=a.nova_credential_key&y", &[]);
-    assert_eq!(inject(&places(None, Some("key"), &[]), &mut three), Ok(Body::Watch));
+    assert_eq!(inject(&places(None, Some("key"), &[]), &mut three), Ok(Body::Pass));
     assert_eq!(three.uri, "/a?x=1&k%65y=a.hunter2%2F%22x%22%20%26%20y&y");
 
     // Nothing is there to be filled: the app's own affair.
     let mut none = head("/a?key=own", &[("x-api-key", "own")]);
-    assert_eq!(inject(&places(Some("x-api-key"), Some("key"), &[]), &mut none), Ok(Body::Watch));
+    assert_eq!(inject(&places(Some("x-api-key"), Some("key"), &[]), &mut none), Ok(Body::Pass));
     assert_eq!((field(&none, "x-api-key"), none.uri.to_string()), (vec!["own".to_owned()], "/a?key=own".to_owned()));
 }
 
@@ -152,9 +152,9 @@ fn what_would_grow_beyond_its_limit_with_its_placeholders_replaced_is_refused() 
     let many = |count: usize| "nova_credential_key ".repeat(count);
     for kind in [BodyKind::Json, BodyKind::Form, BodyKind::Text] {
         let mut head = head("/", &[]);
-        let filled = injection.fill(&mut head, kind, many(255).into_bytes()).expect("less than a mebibyte");
+        let filled = injection.fill(&mut head, kind, many(255).into_bytes(), 1 << 20).expect("less than a mebibyte");
         assert_eq!(filled.len(), 255 * 4097);
-        assert_eq!(injection.fill(&mut head, kind, many(256).into_bytes()).err(), Some(Fault::BodySize));
+        assert_eq!(injection.fill(&mut head, kind, many(256).into_bytes(), 1 << 20).err(), Some(Fault::BodySize));
     }
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
     let (few, too_many, four) = (many(17), many(18), many(4));
@@ -176,7 +176,7 @@ fn what_would_grow_beyond_its_limit_with_its_placeholders_replaced_is_refused() 
         let fields: Vec<_> = fields.into_iter().map(|field| ("authorization", field)).collect();
         let mut head = head(&target, &fields);
         let filled = injection.into_head(&mut head);
-        assert_eq!(filled, if fits { Ok(Body::Watch) } else { Err(Fault::HeadSize) }, "{:.40} {fields:.40?}", target);
+        assert_eq!(filled, if fits { Ok(Body::Pass) } else { Err(Fault::HeadSize) }, "{:.40} {fields:.40?}", target);
     }
 }
 
@@ -199,15 +199,15 @@ fn a_declared_body_is_filled_in_the_manner_of_its_kind_and_has_a_new_length() {
         assert_eq!(inject(&form, &mut head), Ok(Body::Fill(kind)), "{content_type}");
         let (held, now) = (held(), SystemTime::UNIX_EPOCH);
         let injection = Injection { held: &held, form: &form, now };
-        let filled = injection.fill(&mut head, kind, body.as_bytes().to_vec()).expect("filled");
+        let filled = injection.fill(&mut head, kind, body.as_bytes().to_vec(), 1024).expect("filled");
         assert_eq!(&*filled, want.as_bytes());
         assert_eq!(field(&head, "content-length"), [want.len().to_string()]);
         assert!(!head.headers.contains_key("trailer"));
-        let foreign = injection.fill(&mut head, kind, b"nova_credential_other".to_vec());
-        assert_eq!(foreign.err(), Some(Fault::Placeholder));
+        let foreign = injection.fill(&mut head, kind, b"nova_credential_other".to_vec(), 1024);
+        assert_eq!(foreign.as_deref(), Ok(&b"nova_credential_other"[..]));
     }
     let form = places(None, None, &[BodyKind::Json]);
-    for (content_type, want) in [("text/plain", Body::Watch), ("multipart/form-data", Body::Watch)] {
+    for (content_type, want) in [("text/plain", Body::Pass), ("multipart/form-data", Body::Pass)] {
         assert_eq!(inject(&form, &mut head("/", &[("content-type", content_type)])), Ok(want));
     }
     let packed = &[("content-type", json), ("content-encoding", "gzip")];

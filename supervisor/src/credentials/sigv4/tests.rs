@@ -36,7 +36,7 @@ fn signed(mut head: Parts, session: &str, body: &[u8]) -> String {
     }
     let (request, _) = canonical(&head, &Payload::of(body), true, |_| true);
     let scope = "20150830/us-east-1/service/aws4_request";
-    signature(&request, "20150830T123600Z", scope, keys, "us-east-1", "service").expect("a signature")
+    signature(&request, "20150830T123600Z", scope, keys)
 }
 
 #[test]
@@ -123,6 +123,7 @@ fn a_signed_head_has_our_signature_in_place_of_the_apps_and_shows_no_secret() {
 fn the_path_of_s3_is_escaped_once_and_that_of_others_twice() {
     assert_eq!(canonical_path("/a%20b/c!d", true), "/a%20b/c%21d");
     assert_eq!(canonical_path("/a%20b/c", false), "/a%2520b/c");
+    assert_eq!([true, false].map(|once| canonical_path("//a//b/", once)), ["//a//b/", "/a/b/"]);
 }
 
 #[test]
@@ -142,7 +143,8 @@ fn a_body_is_hashed_unless_the_service_or_the_app_says_otherwise() {
         (with(&hash), "dynamodb", Ok(Some(hash.as_str()))),
         (with("UNSIGNED-PAYLOAD"), "s3", Ok(Some("UNSIGNED-PAYLOAD"))),
         (with("STREAMING-UNSIGNED-PAYLOAD-TRAILER"), "s3", Ok(Some("STREAMING-UNSIGNED-PAYLOAD-TRAILER"))),
-        (with("STREAMING-AWS4-HMAC-SHA256-PAYLOAD"), "s3", Err(Fault::ChunkSignatures)),
+        (with(SIGNED_CHUNKS[0]), "s3", Ok(Some(SIGNED_CHUNKS[0]))),
+        (with("STREAMING-AWS4-HMAC-SHA256-EVENTS"), "s3", Err(Fault::ChunkSignatures)),
         (with("nonsense"), "s3", Err(Fault::ChunkSignatures)),
     ] {
         let got = payload(&headers, service).map(|payload| payload.map(|payload| payload.0));
