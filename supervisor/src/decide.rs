@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use nova_policy::data::{CredentialForm, EgressTarget};
+use nova_policy::data::{CredentialForm, EgressTarget, UpstreamTls};
 use nova_policy::decision::{Decision, DecisionReason};
 use nova_policy::engine::{Evaluator, Policy};
 use nova_policy::input::{Direction, Input, Phase};
@@ -37,6 +37,8 @@ pub struct Permit {
     credential: Option<Arc<Credential>>,
     /// The request must leave in HTTP/1.1, because of its target.
     only_http1: bool,
+    /// The client asked the proxy for an `https://` URL.
+    is_https: bool,
 }
 
 impl Permit {
@@ -100,9 +102,21 @@ impl Permit {
         self.policy.external_cas().get(name)
     }
 
+    /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
+    /// `https://` request under a rule that would pass the client's own TLS.
+    #[must_use]
+    pub fn takes_tls(&self) -> bool {
+        match self.target() {
+            Some(EgressTarget::External { tls: UpstreamTls::Passthrough, .. } | EgressTarget::Cidr { .. }) => {
+                self.is_https
+            }
+            target => target.is_some_and(EgressTarget::takes_tls),
+        }
+    }
+
     /// Whether the permit sends a request out without TLS. Not so an opaque stream, which leaves as the app sent it.
     fn strips_tls(&self) -> bool {
-        self.input.phase() == Phase::Request && self.target().is_some_and(|target| !target.takes_tls())
+        self.input.phase() == Phase::Request && self.target().is_some() && !self.takes_tls()
     }
 
     /// What may be pinged. None unless a rule for ICMP granted the permit.
@@ -162,6 +176,24 @@ impl Decider {
     /// # Errors
     /// As [`Decider::decide`].
     pub fn decide_read(&self, input: Input, came: Option<Plaintext>, record: &mut Record) -> Result<Permit, Reason> {
+        self.grant(input, came, false, record)
+    }
+
+    /// Decides a proxy request for an `https://` URL, which must leave over TLS.
+    ///
+    /// # Errors
+    /// As [`Decider::decide`].
+    pub fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
+        self.grant(input, None, true, record)
+    }
+
+    fn grant(
+        &self,
+        input: Input,
+        came: Option<Plaintext>,
+        is_https: bool,
+        record: &mut Record,
+    ) -> Result<Permit, Reason> {
         let Some(policy) = self.current() else {
             record.undecided(Reason::NoPolicy);
             return Err(Reason::NoPolicy);
@@ -195,7 +227,7 @@ impl Decider {
         if !decision.allow {
             return Err(reason);
         }
-        let permit = Permit { input, decision, policy, credential, only_http1: false };
+        let permit = Permit { input, decision, policy, credential, only_http1: false, is_https };
         if came.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
@@ -223,7 +255,14 @@ impl Decider {
         // The request was sent with one credential. Under a rule that names another one, it would be another call.
         let is_same = permit.credential.as_ref().is_none_or(|held| held.name() == &*decision.credential);
         let input = Arc::clone(&permit.input);
-        let now = Permit { input, decision, policy, credential: None, only_http1: permit.only_http1 };
+        let now = Permit {
+            input,
+            decision,
+            policy,
+            credential: None,
+            only_http1: permit.only_http1,
+            is_https: permit.is_https,
+        };
         now.decision.allow
             && is_same
             && permit.leads_as(&now)
@@ -320,6 +359,7 @@ fn reason_of(reason: DecisionReason) -> Reason {
         DecisionReason::EscapedSlash => Reason::EscapedSlash,
         DecisionReason::EscapedPercent => Reason::EscapedPercent,
         DecisionReason::EmptySegment => Reason::EmptySegment,
+        DecisionReason::BadPath => Reason::BadPath,
         DecisionReason::NeedsOpaqueGrant => Reason::NeedsOpaqueGrant,
         DecisionReason::EngineError => Reason::EngineError,
     }

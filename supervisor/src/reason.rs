@@ -126,6 +126,8 @@ pub enum Reason {
     IdleTimeout,
     /// The body of a request stood still.
     BodyTimeout,
+    /// The request body must be buffered for its credential and exceeds the endpoint's limit.
+    BodyTooLarge,
     /// The connection is as old as connections may get.
     MaxLifetime,
     /// Both sides finished.
@@ -201,6 +203,7 @@ impl Reason {
             Self::Unsupported => "unsupported",
             Self::IdleTimeout => "idle_timeout",
             Self::BodyTimeout => "body_timeout",
+            Self::BodyTooLarge => "body_too_large",
             Self::MaxLifetime => "max_lifetime",
             Self::Done => "done",
             Self::Reset => "reset",
@@ -250,6 +253,7 @@ impl Reason {
             Self::Unsupported => Public::NotCarried,
             Self::UpstreamTimeout | Self::IdleTimeout => Public::UpstreamTimeout,
             Self::BodyTimeout => Public::TooSlow,
+            Self::BodyTooLarge => Public::TooLarge,
             Self::GuestRefused | Self::GuestUnreachable => Public::Unavailable,
             Self::BadHello
             | Self::WrongToken
@@ -300,6 +304,8 @@ pub enum Public {
     NotCarried,
     /// 408: the rest of the request did not come.
     TooSlow,
+    /// 413: the request body is too large to buffer.
+    TooLarge,
     /// 503: cannot decide, cannot record or cannot serve now.
     Unavailable,
     /// 502: the upstream failed.
@@ -327,6 +333,7 @@ impl Public {
             | Self::NoDestination
             | Self::NotCarried => 400,
             Self::TooSlow => 408,
+            Self::TooLarge => 413,
             Self::Unavailable => 503,
             Self::UpstreamFailed | Self::BadAnswer | Self::Withheld => 502,
             Self::UpstreamTimeout => 504,
@@ -334,7 +341,7 @@ impl Public {
     }
 
     /// Status code of gRPC: permission denied, invalid argument, internal, unavailable, deadline exceeded,
-    /// unauthenticated.
+    /// resource exhausted, unauthenticated.
     #[must_use]
     pub fn grpc_status(self) -> u16 {
         match self {
@@ -342,6 +349,7 @@ impl Public {
             Self::Malformed | Self::EscapedSlash | Self::EscapedPercent | Self::EmptySegment | Self::NoDestination => 3,
             Self::UpstreamTimeout | Self::TooSlow => 4,
             Self::Denied | Self::UseHttp => 7,
+            Self::TooLarge => 8,
             Self::NotCarried | Self::Withheld => 13,
             Self::NoToken | Self::BadToken => 16,
             Self::Unavailable | Self::UpstreamFailed | Self::BadAnswer => 14,
@@ -399,6 +407,9 @@ impl Public {
                 "this method is not carried; call the service with another one, and not with CONNECT or TRACE"
             }
             Self::TooSlow => "the body of the request did not go on; send it faster",
+            Self::TooLarge => {
+                "the request body is too large to buffer; send less, or raise max_buffered_body_bytes in the endpoint's limits"
+            }
             Self::Unavailable => "the call cannot be decided or served at the moment; try again",
             Self::UpstreamFailed => {
                 "the destination could not be reached, broke off before it answered, or did not prove its identity"

@@ -170,7 +170,7 @@ fn federated(
 fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, IdentityError> {
     let roots = |(name, certificates): (&String, &Vec<Vec<u8>>)| {
         let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
-        Ok((name.clone(), Arc::new(RootSet::from_der(name, certificates)?)))
+        Ok((name.clone(), Arc::new(RootSet::from_policy(name, certificates)?)))
     };
     // Those without certificates are trust domains that the identity source or the configuration knows.
     policy.external_cas().iter().filter(|(_, certificates)| !certificates.is_empty()).map(roots).collect()

@@ -36,7 +36,7 @@ pub use interim::Interims;
 pub use peer::PeerWatch;
 pub use registry::{Guard, Live, Registry};
 pub use taken_back::taken_back;
-pub use target::canonical_path;
+pub use target::{canonical_path, literal_path};
 
 /// A connection that belongs to an endpoint, counted against its cap, with an open record.
 pub struct Accepted {

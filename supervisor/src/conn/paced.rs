@@ -32,6 +32,12 @@ impl BodyRules {
         Self { pace, progress: Some((time, 1)) }
     }
 
+    /// Returns the longest time without progress.
+    #[must_use]
+    pub fn timeout(&self) -> Option<Duration> {
+        self.progress.map(|(time, _)| time)
+    }
+
     /// For a stream whose sender may be silent for as long as it likes, as a gRPC client is.
     #[must_use]
     pub fn without_time(self) -> Self {

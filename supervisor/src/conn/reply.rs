@@ -193,6 +193,7 @@ fn title(public: Public) -> &'static str {
         Public::NoDestination => "no destination",
         Public::NotCarried => "not carried",
         Public::TooSlow => "too slow",
+        Public::TooLarge => "request body too large",
         Public::Unavailable => "unavailable",
         Public::UpstreamFailed => "destination failed",
         Public::BadAnswer => "malformed answer",

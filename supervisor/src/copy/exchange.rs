@@ -78,13 +78,12 @@ pub async fn upgrade(
     record: Record,
     open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
 ) -> Result<Answered, (Tried, Reason)> {
-    let (response, exchanged) = exchange(forward, record, Wants::Websocket, open).await?;
+    let (mut response, exchanged) = exchange(forward, record, Wants::Websocket, open).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(Answered::Declined(exchanged.answer(response)));
     }
-    let headers = response.headers().clone();
-    match taken_back(hyper::upgrade::on(response)).await {
-        Some(callee) => Ok(Answered::Switched { response: switching(headers), callee, record: exchanged.record }),
+    match taken_back(hyper::upgrade::on(&mut response)).await {
+        Some(callee) => Ok(Answered::Switched { response: switching(response), callee, record: exchanged.record }),
         None => Err((Tried::Sent(exchanged.failed(Reason::UpstreamClosed)), Reason::UpstreamClosed)),
     }
 }
@@ -198,9 +197,9 @@ async fn exchange(
 
 fn failed(mut record: Tried, reason: Reason, meter: &Meter, in_flight: &InFlight) -> (Tried, Reason) {
     // If the request's body was given up here, that is the reason, whatever the other side made of it.
-    let reason = match (meter.is_late(), meter.has_placeholder()) {
+    let reason = match (meter.is_late(), meter.has_bad_chunks()) {
         (true, _) => Reason::BodyTimeout,
-        (_, true) => Reason::CredentialNotGranted,
+        (_, true) => Reason::CredentialUnavailable,
         (false, false) => reason,
     };
     in_flight.end();
@@ -226,6 +225,7 @@ fn hear(meter: &Meter, interims: &Interims, secret: Option<&Arc<Secret>>) -> imp
         interim.status = status;
         interim.headers.clone_from(headers);
         strip_response_headers(&mut interim.headers);
+        interim.headers.remove(header::CONTENT_LENGTH);
         // No gate has seen the interim answers of HTTP/2.
         if check_answer(&interim, &Limits::default()).is_ok() {
             interims.push(Response::from_parts(interim, ()));
@@ -256,7 +256,7 @@ async fn answered(
         };
         note(&upstream, waiting.record);
         waiting.leaves_by(&upstream);
-        let sent = send(&mut upstream, request, &hear, meter, !is_fresh).await;
+        let sent = send(&mut upstream, request, &hear, (meter, waiting.in_flight.response_timeout()), !is_fresh).await;
         // The next try takes no pooled connection that is older than this.
         needs.after = Some(Instant::now());
         match sent {
@@ -331,21 +331,21 @@ fn answer(response: Response<AnswerBody>, body: impl FnOnce(AnswerBody) -> Forwa
     let (mut head, incoming) = response.into_parts();
     strip_response_headers(&mut head.headers);
     head.version = http::Version::HTTP_11;
-    let phrase = head.extensions.remove::<ReasonPhrase>();
-    head.extensions.clear();
-    if let Some(phrase) = phrase.or_else(|| head.status.canonical_reason().is_none().then_some(NO_PHRASE)) {
-        head.extensions.insert(phrase);
+    if head.status == StatusCode::NO_CONTENT {
+        // RFC 9110, section 8.6. Some clients would wait for the announced bytes.
+        head.headers.remove(header::CONTENT_LENGTH);
+    }
+    if head.status.canonical_reason().is_none() {
+        head.extensions.get_or_insert(NO_PHRASE);
     }
     Response::from_parts(head, ReplyBody::Forwarded(Box::new(body(incoming))))
 }
 
 /// The 101 for the caller, re-made as other answers are.
-fn switching(mut headers: HeaderMap) -> Response<ReplyBody> {
-    strip_response_headers(&mut headers);
+fn switching(mut response: Response<AnswerBody>) -> Response<ReplyBody> {
+    let headers = response.headers_mut();
+    strip_response_headers(headers);
     headers.remove(header::CONTENT_LENGTH);
-    set_websocket(&mut headers);
-    let mut response = Response::new(ReplyBody::Text(Full::default()));
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *response.headers_mut() = headers;
-    response
+    set_websocket(headers);
+    response.map(|_| ReplyBody::Text(Full::default()))
 }

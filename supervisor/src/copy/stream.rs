@@ -32,9 +32,6 @@ use crate::state::pace::Pace;
 const BUFFER: usize = 64 * 1024 - frame::HEAD_LEN;
 /// A peer that takes nothing for this long while bytes wait for it is gone.
 const WRITE_DEADLINE: Duration = Duration::from_secs(300);
-/// Once one side has ended, the other one may be silent for so long. Not a time for all of the rest: that would cut an
-/// answer that is still on its way.
-const HALF_CLOSED_IDLE: Duration = Duration::from_secs(300);
 /// Who still speaks to a side that takes no more gets so long to read its last words. Many programs do not look for them once
 /// a write has failed, so a reset must not be the first that they notice.
 const LINGER: Duration = Duration::from_millis(500);
@@ -129,14 +126,13 @@ fn closed_by(carried: &io::Result<()>) -> Reason {
 /// When a byte moved last, in either direction.
 struct Activity {
     last: Cell<Instant>,
-    is_half_closed: Cell<bool>,
     /// Number of directions that wait for their turn at the endpoint's rate: that is our doing, not silence.
     held: Cell<u8>,
 }
 
 impl Activity {
     fn new() -> Self {
-        Self { last: Cell::new(Instant::now()), is_half_closed: Cell::new(false), held: Cell::new(0) }
+        Self { last: Cell::new(Instant::now()), held: Cell::new(0) }
     }
 
     fn note(&self) {
@@ -149,13 +145,11 @@ impl Activity {
             if self.held.get() > 0 {
                 self.note();
             }
-            let most = if self.is_half_closed.get() { idle.min(HALF_CLOSED_IDLE) } else { idle };
-            let (now, end) = (Instant::now(), self.last.get() + most);
-            if now >= end {
+            let end = self.last.get() + idle;
+            if Instant::now() >= end {
                 return;
             }
-            // A side may end meanwhile, which shortens the time.
-            tokio::time::sleep_until(end.min(now + HALF_CLOSED_IDLE)).await;
+            tokio::time::sleep_until(end).await;
         }
     }
 }
@@ -210,7 +204,6 @@ impl<'a> OneWay<'a> {
             ready!(self.poll_turn(cx));
             ready!(self.poll_in_time(cx, from, to))?;
             if self.has_ended {
-                self.activity.is_half_closed.set(true);
                 self.is_done = true;
             } else if let Err(error) = ready!(self.poll_take(cx, from, to)) {
                 if from.refused.is_none() {
@@ -248,7 +241,6 @@ impl<'a> OneWay<'a> {
         }
         if to.refused.is_some() {
             (self.kept, self.pipe) = (Bytes::new(), None);
-            self.activity.is_half_closed.set(true);
         }
         Poll::Ready(Ok(()))
     }

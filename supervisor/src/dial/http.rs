@@ -16,7 +16,6 @@ use super::outgoing::Outgoing;
 use super::retry_copy::{Fault, RetryCopy};
 use super::shared::{Place, SHUT_TIME, Shared};
 use crate::conn::body::{AnswerBody, Meter, RequestBody, is_short};
-use crate::conn::reply::Form;
 use crate::gate::io::GatedIo;
 use crate::gate::{GateHandle, Limits, Refusal};
 use crate::net::stream::{Prefixed, Stream};
@@ -25,10 +24,6 @@ use crate::state::memory;
 use crate::state::quota::{Lease, Quota, SharedLease};
 use crate::tls::{Callee, until_distrusted};
 
-/// From the last byte of a request to the head of its answer.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(300);
-/// The same for gRPC: a call that watches something may say nothing for long, and its caller sets a deadline of its own.
-const CALL_DEADLINE: Duration = Duration::from_secs(3600);
 /// How long a pooled connection may take to finish its last exchange: after that it is stuck behind its peer.
 const READY_DEADLINE: Duration = Duration::from_millis(100);
 
@@ -57,8 +52,8 @@ impl HttpUpstream {
         let io = GatedIo::client(Prefixed::from(stream), limits);
         let gate = io.handle();
         let mut builder = http1::Builder::new();
-        // Header names as nearly everybody writes them: some apps know no other spelling.
-        builder.max_buf_size(limits.buffer_bytes()).title_case_headers(true);
+        // Names from HTTP/1 keep their case. Ours and those from HTTP/2 get Title-Case, which some servers require.
+        builder.max_buf_size(limits.buffer_bytes()).preserve_header_case(true).title_case_headers(true);
         let starting = builder.handshake(TokioIo::new(io));
         let (sender, connection) = starting.await.map_err(|_| Reason::UpstreamClosed)?;
         // Ends when the sender is dropped, the other side closes, the protocol changes, or nobody vouches for the other side any more; its
@@ -175,8 +170,8 @@ pub enum SendFailure {
     Failed(Reason, &'static str),
 }
 
-/// Sends a request and waits for the head of the answer. `meter` counts the request's body: while it moves, the answer is
-/// not late. `was_idle`: the other side may have closed the connection meanwhile.
+/// Sends a request and waits for the head of the answer. `timeout` counts from the last body byte that `meter`
+/// saw. `was_idle`: the other side may have closed the connection meanwhile.
 ///
 /// # Errors
 /// [`SendFailure`]
@@ -184,12 +179,13 @@ pub async fn send(
     upstream: &mut HttpUpstream,
     request: Request<RequestBody>,
     hear: &impl Hear,
-    meter: &Meter,
+    (meter, timeout): (&Meter, Duration),
     was_idle: bool,
 ) -> Result<Response<AnswerBody>, SendFailure> {
+    meter.touch();
     let sent = match &mut upstream.kind {
-        Kind::Http1 { sender, gate, .. } => send_http1(sender, gate, request, hear, meter, was_idle).await,
-        Kind::Http2 { shared, .. } => send_http2(shared, request, hear, meter, was_idle).await,
+        Kind::Http1 { sender, gate, .. } => send_http1(sender, gate, request, hear, (meter, timeout), was_idle).await,
+        Kind::Http2 { shared, .. } => send_http2(shared, request, hear, (meter, timeout), was_idle).await,
     };
     sent.map_err(|failure| match failure {
         SendFailure::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
@@ -204,7 +200,7 @@ async fn send_http1(
     gate: &GateHandle,
     mut request: Request<RequestBody>,
     hear: &impl Hear,
-    meter: &Meter,
+    (meter, timeout): (&Meter, Duration),
     was_idle: bool,
 ) -> Result<Response<AnswerBody>, SendFailure> {
     if !sender.is_ready() {
@@ -217,7 +213,7 @@ async fn send_http1(
     let hear = hear.clone();
     hyper::ext::on_informational(&mut request, move |answer| hear(answer.status(), answer.headers()));
     let spare = if was_idle { RetryCopy::of(&request).filter(RetryCopy::only_reads) } else { None };
-    let mut error = match answer_in_time(sender.try_send_request(request), meter, ANSWER_DEADLINE).await {
+    let mut error = match answer_in_time(sender.try_send_request(request), meter, timeout).await {
         Some(Ok(response)) => return Ok(response.map(AnswerBody::Http1)),
         Some(Err(error)) => error,
         None => return Err(SendFailure::Failed(Reason::UpstreamTimeout, "")),
@@ -239,20 +235,18 @@ async fn send_http2(
     shared: &Shared,
     mut request: Request<RequestBody>,
     hear: &impl Hear,
-    meter: &Meter,
+    (meter, timeout): (&Meter, Duration),
     was_idle: bool,
 ) -> Result<Response<AnswerBody>, SendFailure> {
     form::http2(&mut request, shared.scheme()).map_err(|reason| SendFailure::Failed(reason, ""))?;
-    let is_call = Form::of(request.headers()) != Form::Problem;
-    let deadline = if is_call { CALL_DEADLINE } else { ANSWER_DEADLINE };
     let (last, spare) = (shared.last_stream(), RetryCopy::of(&request));
     let mut answer = std::pin::pin!(shared.ask(request, hear));
     // Most answers come within this time: only later ones need the other timers.
-    let answer = match tokio::time::timeout(SHUT_TIME, answer.as_mut()).await {
+    let answer = match tokio::time::timeout(SHUT_TIME.min(timeout), answer.as_mut()).await {
         Ok(answer) => Some(answer),
         Err(_) => tokio::select! {
             biased;
-            answer = answer_in_time(answer, meter, deadline) => answer,
+            answer = answer_in_time(answer, meter, timeout) => answer,
             () = shared.until_useless(last) => None,
         },
     };
@@ -295,14 +289,12 @@ fn refused(refusal: Refusal) -> (Reason, &'static str) {
     (reason, refusal.as_str())
 }
 
-async fn answer_in_time<T>(answer: impl Future<Output = T>, meter: &Meter, deadline: Duration) -> Option<T> {
+async fn answer_in_time<T>(answer: impl Future<Output = T>, meter: &Meter, timeout: Duration) -> Option<T> {
     let mut answer = std::pin::pin!(answer);
     loop {
-        let before = meter.bytes();
-        match tokio::time::timeout(deadline, answer.as_mut()).await {
-            Ok(answer) => return Some(answer),
-            Err(_) if meter.bytes() > before => {}
-            Err(_) => return None,
+        let remaining = timeout.checked_sub(meter.idle_time())?;
+        if let Ok(answer) = tokio::time::timeout(remaining, answer.as_mut()).await {
+            return Some(answer);
         }
     }
 }

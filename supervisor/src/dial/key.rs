@@ -36,6 +36,8 @@ enum To {
         port: u16,
         /// The rule says scheme, CA and everything else about the destination.
         rule: String,
+        /// Under a passthrough rule, this depends on the request.
+        tls: bool,
         /// Serial of the caller's SVID, with which we connect.
         svid: String,
         /// Version of the CAs that the callee was checked against; 0 where the destination is no workload.
@@ -69,6 +71,7 @@ impl Key {
             host: host.to_owned(),
             port: input.dest_port().unwrap_or_default(),
             rule: permit.rule().to_owned(),
+            tls: permit.takes_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),
             trust: if is_workload { dialer.tls.trust_version() } else { 0 },
             credential: permit.credential().map(|(held, _)| (held.name().to_owned(), held.version())),

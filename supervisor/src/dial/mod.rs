@@ -262,19 +262,20 @@ impl Dialer {
         let only_http1 = finding.holds();
         let alpn = speaks::offered(permit, only_http1);
         match permit.target() {
-            Some(target) if !target.takes_tls() => Ok(stream),
+            None => Err(DialFailure::new(Reason::NoGrant)),
+            Some(_) if !permit.takes_tls() => Ok(stream),
             Some(EgressTarget::Workload { spiffe_id, .. }) => {
                 self.tls.to_workload(stream, caller, spiffe_id, alpn, addr).await
             }
-            Some(EgressTarget::External { ca, .. }) => {
-                let secured = self.tls.to_external(stream, host, ca.as_deref(), alpn, permit, addr).await;
+            Some(target) => {
+                let ca = if let EgressTarget::External { ca, .. } = target { ca.as_deref() } else { None };
+                let secured = self.tls.to_external(stream, host, ca, alpn, permit, addr).await;
                 secured.inspect_err(|_| {
                     if only_http1 {
                         finding.forget();
                     }
                 })
             }
-            Some(EgressTarget::Cidr { .. }) | None => Err(DialFailure::new(Reason::NoGrant)),
         }
     }
 }

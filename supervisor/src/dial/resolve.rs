@@ -238,6 +238,7 @@ mod tests {
             ca: None,
             addresses: Vec::new(),
             intercept: false,
+            sni_optional: false,
             grpc: false,
             via: None,
         };

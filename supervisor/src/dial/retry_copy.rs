@@ -8,7 +8,7 @@
 //! Only requests without a body are sent again: some of a body has been read by then, and none is held here.
 
 use h2::Reason as Code;
-use http::{HeaderMap, Method, Request, Uri, Version};
+use http::{Extensions, HeaderMap, Method, Request, Uri, Version};
 use hyper::body::Body;
 
 use crate::conn::body::{Inbound, RequestBody};
@@ -19,6 +19,8 @@ pub(super) struct RetryCopy {
     uri: Uri,
     version: Version,
     headers: HeaderMap,
+    /// Holds the original case of the header names.
+    extensions: Extensions,
 }
 
 impl RetryCopy {
@@ -29,6 +31,7 @@ impl RetryCopy {
             uri: request.uri().clone(),
             version: request.version(),
             headers: request.headers().clone(),
+            extensions: request.extensions().clone(),
         })
     }
 
@@ -44,6 +47,7 @@ impl RetryCopy {
         *request.uri_mut() = self.uri;
         *request.version_mut() = self.version;
         *request.headers_mut() = self.headers;
+        *request.extensions_mut() = self.extensions;
         request
     }
 }

@@ -1,7 +1,7 @@
 //! Which version of HTTP carries a call: what its permit asks for, and what the handshake offers and agrees on.
 
 use http::Version;
-use nova_policy::data::{EgressTarget, UpstreamTls};
+use nova_policy::data::EgressTarget;
 use nova_policy::input::Phase;
 use nova_policy::workloads::Protocol;
 
@@ -33,7 +33,7 @@ impl Speaks {
             Some(
                 EgressTarget::Workload { protocol: Protocol::Grpc, .. } | EgressTarget::External { grpc: true, .. },
             ) => Self::Http2,
-            Some(EgressTarget::External { tls: UpstreamTls::Originate, .. }) => Self::Agreed,
+            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.takes_tls() => Self::Agreed,
             Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if version == Version::HTTP_2 => {
                 Self::Http2
             }

@@ -141,7 +141,7 @@ impl Originator {
                 let certificates = permit.policy().external_cas().get(name);
                 let certificates = certificates.ok_or(DialFailure::new(Reason::UpstreamIdentity))?;
                 let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
-                let set = RootSet::from_der(name, certificates).map_err(refuse)?;
+                let set = RootSet::from_policy(name, certificates).map_err(refuse)?;
                 let until = set.next_change(now);
                 (ExternalRoots::Custom(Arc::new(set)), until)
             }

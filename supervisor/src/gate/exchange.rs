@@ -184,6 +184,7 @@ impl Exchange {
             && !self.saw_to_close
             && !self.overtaken
             && !self.requests.has_overlooked()
+            && !self.answers.has_overlooked()
             && self.requests.refusal().is_none()
             && self.answers.refusal().is_none()
             && !self.requests.is_closed()

@@ -6,7 +6,6 @@ use super::{
     foreign::check_begin,
     head::{Body, Head},
     line::{Field, next_line},
-    uri::head_for_uris,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -271,7 +270,7 @@ impl Gate {
         self.respelled.take()
     }
 
-    /// Whether a request had a body that many servers overlook: they would take it for the next request.
+    /// Whether the peer may disagree on the body of some message, and take it for the next message or send it as one.
     pub(super) fn has_overlooked(&self) -> bool {
         self.has_overlooked
     }
@@ -338,9 +337,7 @@ impl Gate {
     fn finish_head(&mut self, head: &[u8]) -> Result<Step, Refusal> {
         let release = head.len();
         let framing = self.head.framing()?;
-        if self.head.is_raw() {
-            self.respelled = Some(Replacement { length: release, text: head_for_uris(head) });
-        }
+        self.respelled = self.head.rewritten(head).map(|text| Replacement { length: release, text });
         self.has_overlooked |= framing.is_overlooked;
         (self.line_at, self.seen) = (0, 0);
         if framing.interim {

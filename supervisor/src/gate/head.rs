@@ -10,6 +10,20 @@ use super::{
 /// Longest method. The longest registered one has 17 letters.
 pub(super) const METHOD_MAX: usize = 32;
 
+/// Request headers that are forwarded in exactly this case, whatever the client wrote. Otherwise a client could hide
+/// the framing of its request, or the identity that we add, from a server that compares names case-sensitively.
+const FIXED_CASE: [&str; 9] = [
+    "Connection",
+    "Content-Length",
+    "Expect",
+    "Host",
+    "Transfer-Encoding",
+    "Upgrade",
+    "X-Forwarded-Client-Cert",
+    "X-Forwarded-For",
+    "X-Forwarded-Proto",
+];
+
 /// How the body of a message ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Body {
@@ -27,7 +41,7 @@ pub(super) struct Framing {
     pub(super) asked: Asked,
     pub(super) interim: bool,
     pub(super) body: Body,
-    /// The body is one that many servers do not look for: they take it for the next request.
+    /// The peer may disagree on whether the message has a body, so no message may follow it on the connection.
     pub(super) is_overlooked: bool,
 }
 
@@ -73,6 +87,8 @@ pub(super) struct Head {
     upgrade: bool,
     /// The target has characters that no URI holds.
     is_raw: bool,
+    /// A header of [`FIXED_CASE`] is written in another case.
+    has_odd_case: bool,
 }
 
 impl Head {
@@ -98,6 +114,7 @@ impl Head {
             expects: false,
             upgrade: false,
             is_raw: false,
+            has_odd_case: false,
         }
     }
 
@@ -173,6 +190,7 @@ impl Head {
             return Err(Refusal::TooManyHeaders);
         }
         let field = Field::parse(line, self.is_request)?;
+        self.has_odd_case |= self.is_request && fixed_case(field.name).is_some_and(|name| name != field.name);
         match field.name.len() {
             4 if field.is_like(b"host") => self.host(&field),
             6 if self.is_request && field.is_like(b"expect") => self.expect(&field),
@@ -247,9 +265,18 @@ impl Head {
         }
     }
 
-    /// Whether the target needs another spelling to be a URI.
-    pub(super) fn is_raw(&self) -> bool {
-        self.is_raw
+    /// Returns the text that replaces `head`, the bytes of this head, if its target or a header name must be rewritten.
+    pub(super) fn rewritten(&self, head: &[u8]) -> Option<Vec<u8>> {
+        if !self.is_raw && !self.has_odd_case {
+            return None;
+        }
+        let mut head = if self.is_raw { uri::head_for_uris(head) } else { head.to_vec() };
+        for line in head.split_mut(|&byte| byte == b'\n') {
+            if let Some(name) = line.split(|&byte| byte == b':').next().and_then(fixed_case) {
+                line[..name.len()].copy_from_slice(name);
+            }
+        }
+        Some(head)
     }
 
     fn request_framing(&self, form: Form, bodies: Bodies) -> Result<Framing, Refusal> {
@@ -273,12 +300,15 @@ impl Head {
         let announced = self.announced_body();
         match status {
             101 if self.asked != Asked::Upgrade || !self.is_11 => Err(Refusal::UnaskedUpgrade),
-            100..200 | 204 if !matches!(announced, None | Some(Body::None)) => Err(Refusal::UnexpectedBody),
             101 => framing(Body::Raw),
-            100..200 => Ok(Framing { interim: true, asked: self.asked, body: Body::None, is_overlooked: false }),
             // RFC 9112 section 6.3: length and coding of a 2xx answer to CONNECT mean nothing.
             200..300 if self.asked == Asked::Connect => framing(Body::Raw),
-            204 | 304 => framing(Body::None),
+            // These end with their head, whatever it announces. A server that announces a body may still send it.
+            100..200 | 204 => {
+                let is_overlooked = !matches!(announced, None | Some(Body::None));
+                Ok(Framing { interim: status != 204, asked: self.asked, body: Body::None, is_overlooked })
+            }
+            304 => framing(Body::None),
             _ if self.asked == Asked::Head => framing(Body::None),
             _ => framing(announced.unwrap_or(Body::ToClose)),
         }
@@ -292,6 +322,10 @@ impl Head {
             (false, None) => None,
         }
     }
+}
+
+fn fixed_case(name: &[u8]) -> Option<&'static [u8]> {
+    FIXED_CASE.into_iter().map(str::as_bytes).find(|fixed| fixed.eq_ignore_ascii_case(name))
 }
 
 /// `HTTP/1.1` or `HTTP/1.0`.

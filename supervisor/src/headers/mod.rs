@@ -6,7 +6,7 @@
 mod names;
 pub mod proxy_v2;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub use names::add_identity;
 use names::{CONNECTION_FIELDS, is_for_proxies, is_identity, spelling};
@@ -23,19 +23,9 @@ pub const WEBSOCKET: &str = "websocket";
 /// The only value that `Expect` may have.
 pub const CONTINUE: &str = "100-continue";
 
-/// A header that makes an app act on another method than the one that was decided.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("header {0} asks for another method than the request line; remove it and send that method itself")]
-pub struct OverrideRefused(pub HeaderName);
-
-/// Looks for a header that asks for another method than `method`. One that names the same changes nothing.
-///
-/// # Errors
-/// The header: answer 400.
-pub fn refuse_overrides(headers: &HeaderMap, method: &Method) -> Result<(), OverrideRefused> {
-    let is_other = |value: &HeaderValue| !value.as_bytes().eq_ignore_ascii_case(method.as_str().as_bytes());
-    let refused = headers.iter().find(|(name, value)| is_override(&spelling(name)) && is_other(value));
-    refused.map_or(Ok(()), |(name, _)| Err(OverrideRefused(name.clone())))
+/// Returns the values of `X-HTTP-Method-Override` and its equivalents, in any spelling.
+pub fn method_overrides(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+    headers.iter().filter(|(name, _)| is_override(&spelling(name))).map(|(_, value)| value.as_bytes())
 }
 
 /// Removes from a request what must not reach the next hop.

@@ -18,16 +18,10 @@ fn names(headers: &HeaderMap) -> Vec<&str> {
 }
 
 #[test]
-fn method_overrides_are_refused_in_every_spelling_unless_they_name_the_method_itself() {
+fn finds_method_override_in_every_spelling() {
     for name in ["X-HTTP-Method-Override", "x_http_method_override", "X-HTTP-Method", "X-Method-Override"] {
-        let refused = |values: &[&'static str]| {
-            let fields: Vec<_> = values.iter().map(|value| (name, *value)).collect();
-            refuse_overrides(&map(&fields), &Method::GET).map_err(|refused| refused.0.to_string())
-        };
-        for other in [&["DELETE"][..], &["GET", "DELETE"], &["GET, DELETE"], &[""], &["HEAD"]] {
-            assert_eq!(refused(other), Err(name.to_ascii_lowercase()), "{other:?}");
-        }
-        assert_eq!([refused(&["GET"]), refused(&["get", "GET"]), refused(&[])], [Ok(()), Ok(()), Ok(())]);
+        let headers = map(&[(name, "GET"), ("x-method", "PUT"), (name, "DELETE")]);
+        assert_eq!(method_overrides(&headers).collect::<Vec<_>>(), [&b"GET"[..], b"DELETE"]);
     }
 }
 

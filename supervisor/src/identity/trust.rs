@@ -57,6 +57,8 @@ pub struct RootSet {
     /// First and last moment of each anchor: an anchor itself has none, so an expired CA would be trusted for ever.
     validity: Vec<(u64, u64)>,
     certificates: Vec<CertificateDer<'static>>,
+    /// Self-signed server certificates that are not CAs. Each vouches only for itself.
+    servers: Vec<CertificateDer<'static>>,
     fingerprint: String,
 }
 
@@ -86,13 +88,32 @@ impl RootSet {
         if certificates.is_empty() {
             return Err(refuse(0, "there is none".to_owned()));
         }
-        let mut set = Self { anchors: vec![], validity: vec![], fingerprint: fingerprint(&certificates), certificates };
+        let mut set = Self { fingerprint: fingerprint(&certificates), certificates, ..Self::default() };
         for (index, der) in set.certificates.iter().enumerate() {
             let (anchor, validity) = root(der).map_err(|problem| refuse(index + 1, problem))?;
             set.anchors.push(anchor);
             set.validity.push(validity);
         }
         Ok(set)
+    }
+
+    /// Builds the set for an entry of a policy's `external_cas`, which may include self-signed server certificates.
+    ///
+    /// # Errors
+    /// Fails if a certificate is neither self-signed nor a CA.
+    pub fn from_policy(name: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
+        let is_self_issued =
+            |der: &CertificateDer<'_>| parse_certificate(der).is_ok_and(|fields| fields.subject() == fields.issuer());
+        let (servers, cas): (Vec<_>, Vec<_>) =
+            certificates.into_iter().partition(|der| is_self_issued(der) && root(der).is_err());
+        let set = if cas.is_empty() && !servers.is_empty() { Self::default() } else { Self::from_der(name, cas)? };
+        Ok(Self { servers, ..set })
+    }
+
+    /// Returns whether `certificate` is itself a member of the set.
+    #[must_use]
+    pub fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.certificates.iter().chain(&self.servers).any(|member| member == certificate)
     }
 
     /// Whether there is none.
@@ -113,10 +134,10 @@ impl RootSet {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
 
-    /// Returns whether any certificate is valid at `now`.
+    /// Returns whether any CA is valid at `now`, or the set pins a server, whose validity is checked in the handshake.
     #[must_use]
     pub fn has_valid_root(&self, now: UnixTime) -> bool {
-        self.validity.iter().any(|time| contains(*time, now))
+        self.validity.iter().any(|time| contains(*time, now)) || !self.servers.is_empty()
     }
 
     /// When other anchors will be valid than at `now`; never, when nothing begins or ends after it.

@@ -133,9 +133,9 @@ impl Call {
         let Some(refused) = by_gate.or_else(|| meter.refusal().map(Fault::of_trailers)) else {
             match reason {
                 Reason::BodyTimeout => record.refuse(reason),
-                Reason::CredentialNotGranted => {
+                Reason::CredentialUnavailable => {
                     record.refuse(reason);
-                    record.detail(credentials::Fault::Placeholder.as_str());
+                    record.detail(credentials::Fault::ChunkSignatures.as_str());
                 }
                 _ if meter.broke_off() => {
                     record.close(Reason::Aborted);

@@ -38,8 +38,8 @@ pub async fn serve(side: &impl Side, stream: Prefixed, mut cut: Cut) -> End {
             .timer(TokioTimer::new())
             .header_read_timeout(side.bounds().idle)
             .max_buf_size(side.bounds().gate.buffer_bytes())
-            // Header names as nearly everybody writes them: some scripts and apps know no other spelling.
-            .title_case_headers(true)
+            // Some clients treat the case of a name as data, such as the keys of S3 metadata.
+            .preserve_header_case(true)
             .keep_alive(!side.is_late())
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();

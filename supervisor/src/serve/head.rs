@@ -1,8 +1,8 @@
 //! Heads of requests: what is checked of them, and how they name their destination, whatever the direction.
 
-use http::uri::Scheme;
-use http::{HeaderName, HeaderValue, Method, Uri, Version, header, request};
+use http::{HeaderValue, Method, Uri, Version, header, request};
 use nova_policy::input::Input;
+use nova_policy::never;
 use nova_policy::path::CanonicalPath;
 
 use crate::audit::Record;
@@ -28,23 +28,28 @@ pub fn check_fields(head: &request::Parts, body: &Inbound, limits: &Limits, reco
     })
 }
 
-/// Removes what must not reach the next hop, apart from the headers in `vouched`.
+/// Returns the method that a header or query parameter asks the server to execute instead of the request's own.
 ///
 /// # Errors
-/// [`Reason::Malformed`], when a header asks for another method; the record says which.
-pub fn strip_fields(head: &mut request::Parts, vouched: &[HeaderName], record: &mut Record) -> Result<(), Reason> {
-    headers::refuse_overrides(&head.headers, &head.method).map_err(|refused| {
-        record.fault(refused.to_string());
+/// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
+pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
+    let (values, query) = (headers::method_overrides(&head.headers), head.uri.query().unwrap_or_default());
+    never::method_override(head.method.as_str(), values, query).map_err(|error| {
+        record.fault(error.to_string());
         Reason::Malformed
-    })?;
-    headers::strip_request_headers_but(&mut head.headers, vouched);
-    Ok(())
+    })
 }
 
 /// The input for deciding on a request between the two sides of `connect`, with all that rules look at in its head.
 #[must_use]
-pub fn question(connect: &Input, head: &request::Parts, path: &CanonicalPath, upgrades: bool) -> Input {
-    let input = connect.request(head.method.as_str(), path);
+pub fn question(
+    connect: &Input,
+    head: &request::Parts,
+    method_override: Option<&str>,
+    path: &CanonicalPath,
+    upgrades: bool,
+) -> Input {
+    let input = connect.request(head.method.as_str(), path).with_method_override(method_override);
     if upgrades { input.with_upgrade(headers::WEBSOCKET) } else { input }
 }
 
@@ -64,12 +69,14 @@ pub fn asks_for_websocket(head: &request::Parts) -> bool {
     head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_to_websocket(&head.headers)
 }
 
-/// Whether an absolute target is one of HTTP without TLS; `ws://` (RFC 6455 section 3) is one for a WebSocket and for nothing else.
+/// Returns whether an absolute target asks for TLS, or `None` for an unsupported scheme. `ws://` and `wss://`
+/// (RFC 6455, section 3) are supported only in a WebSocket handshake.
 #[must_use]
-pub fn is_plain(uri: &Uri, asks_for_websocket: bool) -> bool {
-    uri.scheme().is_some_and(|scheme| {
-        *scheme == Scheme::HTTP || asks_for_websocket && scheme.as_str().eq_ignore_ascii_case("ws")
-    })
+pub fn asks_for_tls(uri: &Uri, asks_for_websocket: bool) -> Option<bool> {
+    let scheme = uri.scheme_str()?;
+    let schemes = [("http", false), ("https", true), ("ws", false), ("wss", true)];
+    let supported = &schemes[..if asks_for_websocket { 4 } else { 2 }];
+    supported.iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme)).map(|(_, tls)| *tls)
 }
 
 /// Names the destination as it was read. `dial` gives it the form of the version that the other side speaks.
@@ -80,6 +87,5 @@ pub fn readdress(head: &mut request::Parts, authority: HeaderValue, path: &Canon
     head.headers.insert(header::HOST, authority);
     head.uri = Uri::try_from(&*in_a_uri(path.path_and_query())).map_err(|_| Reason::BadPath)?;
     head.version = Version::HTTP_11;
-    head.extensions.clear();
     Ok(())
 }

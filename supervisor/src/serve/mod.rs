@@ -47,7 +47,9 @@ use crate::state::policy::PolicyCell;
 pub use self::call::{Call, NoAnswer};
 pub use self::farewell::request_time;
 pub use self::h1::serve as serve_http1;
-pub use self::head::{asks_for_websocket, body_rules, check_fields, is_plain, question, readdress, strip_fields};
+pub use self::head::{
+    asks_for_tls, asks_for_websocket, body_rules, check_fields, method_override, question, readdress,
+};
 pub use self::named::{LastNamed, Named};
 
 /// What both directions of one data-plane thread work with.
@@ -248,23 +250,36 @@ fn still_allows(side: &impl Side, call: &Call) -> bool {
     call.permit_in_use().is_none_or(|permit| side.decider().still_allows(&permit))
 }
 
+/// Buffers the request body if its credential depends on it. On failure, returns the response for the client.
+async fn complete(
+    side: &impl Side,
+    mut ready: Ready,
+    call: &Call,
+) -> Result<Ready, Result<Response<ReplyBody>, NoAnswer>> {
+    let meter = Rc::clone(&ready.forward.meter);
+    match side.complete(&ready.permit, ready.forward, ready.body, &mut ready.record).await {
+        Ok(forward) => Ok(Ready { forward, ..ready }),
+        Err(reason) => {
+            let mut record = Tried::Unsent(ready.record);
+            let reason = call.unsent(&mut record, reason, &meter).map_err(Err)?;
+            side.audit().throttle(&side.spec().pod_uid).await;
+            Err(Ok(refusal(&mut record, reason, ready.asked.map(|asked| asked.text()).as_deref(), ready.form)))
+        }
+    }
+}
+
 /// Sends a permitted request to the other side and gives its answer, or ours when there is none.
-async fn forward(side: &impl Side, ready: Ready, call: &Call) -> Result<Response<ReplyBody>, NoAnswer> {
-    let Ready { permit, mut forward, body, mut record, form, asked, .. } = ready;
-    let asked = || asked.as_ref().map(Asked::text);
-    let meter = Rc::clone(&forward.meter);
-    if body.is_read_first() {
+async fn forward(side: &impl Side, mut ready: Ready, call: &Call) -> Result<Response<ReplyBody>, NoAnswer> {
+    if ready.body.is_read_first() {
         // Boxed: rare, and it reads a body.
-        forward = match Box::pin(side.complete(&permit, forward, body, &mut record)).await {
-            Ok(forward) => forward,
-            Err(reason) => {
-                let mut record = Tried::Unsent(record);
-                let reason = call.unsent(&mut record, reason, &meter)?;
-                side.audit().throttle(&side.spec().pod_uid).await;
-                return Ok(refusal(&mut record, reason, asked().as_deref(), form));
-            }
+        ready = match Box::pin(complete(side, ready, call)).await {
+            Ok(ready) => ready,
+            Err(response) => return response,
         };
     }
+    let Ready { permit, forward, record, form, asked, .. } = ready;
+    let asked = || asked.as_ref().map(Asked::text);
+    let meter = Rc::clone(&forward.meter);
     match copy::forward(forward, record, async |record: &mut Record| side.open(&permit, record).await).await {
         Ok(response) => Ok(response),
         Err((mut record, reason)) => {

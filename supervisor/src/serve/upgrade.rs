@@ -7,7 +7,7 @@ use http::Response;
 use hyper::upgrade::OnUpgrade;
 
 use super::call::{Call, NoAnswer, Switched};
-use super::{Ready, Side};
+use super::{Ready, Side, complete};
 use crate::audit::Record;
 use crate::conn::body::ReplyBody;
 use crate::conn::reply::refusal;
@@ -22,10 +22,19 @@ use crate::tokens::Fault;
 /// Sends a granted request to the other side and gives its answer; after a 101, `call` keeps both connections.
 pub(super) async fn answer(
     side: &impl Side,
-    ready: Ready,
+    mut ready: Ready,
     call: &Call,
     caller: OnUpgrade,
 ) -> Result<Response<ReplyBody>, NoAnswer> {
+    if ready.body.is_read_first() {
+        ready = match Box::pin(complete(side, ready, call)).await {
+            Ok(ready) => ready,
+            Err(response) => {
+                call.keep_unwanted(caller);
+                return response;
+            }
+        };
+    }
     let Ready { permit, forward, record, form, asked, .. } = ready;
     let meter = Rc::clone(&forward.meter);
     let open = async |record: &mut Record| side.open(&permit, record).await;

@@ -28,7 +28,7 @@ use crate::identity::PodCaCell;
 use crate::reason::Reason;
 use crate::tls::SvidCell;
 
-/// Request bodies of one endpoint held whole at a time: 1 MiB each, little beside its connections' buffers.
+/// Request bodies of one endpoint that are buffered at a time. Their bytes are charged to the connection's memory account.
 const WHOLE_BODIES: usize = 16;
 
 /// How far an endpoint may serve. Only the control service moves it.

@@ -7,7 +7,7 @@ use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 
 use super::failure::{WrongPeer, other, to_rustls};
 use super::recent::identify_recent;
@@ -149,6 +149,7 @@ impl ServerCertVerifier for HostVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let roots = match &self.0 {
             ExternalRoots::Web => HostRoots::Web(&web_roots().roots),
+            ExternalRoots::Custom(set) if set.contains(leaf) => return verify_pinned(leaf, name, now),
             ExternalRoots::Custom(set) => HostRoots::Custom(set),
         };
         verify_host(leaf, intermediates, roots, now).map_err(to_rustls)?;
@@ -177,4 +178,20 @@ impl ServerCertVerifier for HostVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
     }
+}
+
+/// Checks the name and validity period of a server certificate that is itself the configured CA, as for a self-signed server.
+fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
+    let (_, fields) = x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    let validity = fields.validity().not_before.timestamp()..=fields.validity().not_after.timestamp();
+    if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
+        return Err(CertificateError::Expired.into());
+    }
+    // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.
+    let mut common_names = fields.subject().iter_common_name().filter_map(|common| common.as_str().ok());
+    let has_no_alternative = matches!(fields.subject_alternative_name(), Ok(None));
+    if !(has_no_alternative && common_names.any(|common| common.eq_ignore_ascii_case(&name.to_str()))) {
+        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+    }
+    Ok(ServerCertVerified::assertion())
 }

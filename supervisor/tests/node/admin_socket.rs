@@ -483,7 +483,7 @@ fn replay_says_when_something_else_than_policy_refused() {
 fn what_no_rule_is_asked_about_is_not_explained_as_allowed() {
     let served = Served::start();
     served.publish(5, ONLY_A);
-    let calls = ["x -> service-a TRACE /v1/orders/1", "x -> service-a GET /v1/orders/1?_method=DELETE"];
+    let calls = ["x -> service-a TRACE /v1/orders/1", "x -> service-a GET /v1/orders/1?_method=TRACE"];
     for call in calls {
         let output = served.cli(&["explain", call]);
         assert_eq!(output.status.code(), Some(2), "{call}");

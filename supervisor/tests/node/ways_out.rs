@@ -91,7 +91,7 @@ fn requests_in_forms_that_a_proxy_does_not_take_are_refused_with_help() {
     let upstream = plain(&node);
     for (request, status) in [
         (get("/v1/things", "plain.test:8080"), 400),
-        (get("https://plain.test:8080/", "plain.test:8080"), 400),
+        (get("https://plain.test:8080/", "plain.test:8080"), 403),
         ("TRACE http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n".to_owned(), 400),
         (get("http://user:secret@plain.test:8080/", "plain.test:8080"), 400),
         (get("http://plain.test:8080/a/../b", "plain.test:8080"), 400),

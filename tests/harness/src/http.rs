@@ -57,7 +57,13 @@ pub fn header(head: &str, name: &str) -> Option<String> {
     })
 }
 
+/// Reads a message head and converts its header names to lower case.
 pub fn read_head(from: &mut impl Read) -> io::Result<String> {
+    read_raw_head(from).map(|head| lower_names(&head))
+}
+
+/// Reads a message head exactly as it was sent.
+pub fn read_raw_head(from: &mut impl Read) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -67,8 +73,7 @@ pub fn read_head(from: &mut impl Read) -> io::Result<String> {
             return Err(io::ErrorKind::InvalidData.into());
         }
     }
-    let head = String::from_utf8(head).map_err(io::Error::other)?;
-    Ok(lower_names(&head))
+    String::from_utf8(head).map_err(io::Error::other)
 }
 
 /// A message with the names of its headers in lower case: how they are spelled is for few tests to know.

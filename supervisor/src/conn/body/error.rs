@@ -20,9 +20,9 @@ pub enum BodyError {
     /// Nothing, or next to nothing, came for too long.
     #[error("the body stood still for too long")]
     Late,
-    /// The body holds a placeholder where none is replaced.
-    #[error("the body holds the placeholder of a credential")]
-    Placeholder,
+    /// The body announces signed `aws-chunked` framing and does not follow it.
+    #[error("invalid aws-chunked request body")]
+    BadChunks,
     /// The answer holds the secret that was in the request.
     #[error("the answer says the credential of the request")]
     Echo,

@@ -37,6 +37,12 @@ impl InFlight {
         Self { answers: Some(rules), ..Self::default() }
     }
 
+    /// Returns how long the upstream may take to send response headers.
+    #[must_use]
+    pub fn response_timeout(&self) -> Duration {
+        self.answers.as_ref().and_then(BodyRules::timeout).unwrap_or(Duration::MAX)
+    }
+
     /// An exchange starts.
     pub fn start(&self) {
         self.active.set(true);

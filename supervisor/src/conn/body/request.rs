@@ -5,17 +5,19 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 use super::expect::{GoAhead, WaitForGoAhead};
 use super::{BodyError, Rest, announced_length};
 use crate::conn::paced::{BodyRules, PacedBody};
-use crate::credentials::{Watch, in_headers};
+use crate::credentials::sigv4::ChunkSigner;
 use crate::gate::{Limits, Refusal, check_trailers};
 use crate::headers::strip_trailers;
 
@@ -26,7 +28,8 @@ pub struct Meter {
     done: Cell<bool>,
     broke_off: Cell<bool>,
     late: Cell<bool>,
-    placeholder: Cell<bool>,
+    bad_chunks: Cell<bool>,
+    last_progress: Cell<Option<Instant>>,
     refusal: Cell<Option<Refusal>>,
     ahead: OnceCell<GoAhead>,
 }
@@ -76,10 +79,21 @@ impl Meter {
         self.late.get()
     }
 
-    /// Whether the body was given up because of a placeholder that nothing replaces.
+    /// Returns whether the body was aborted because its `aws-chunked` framing is invalid.
     #[must_use]
-    pub fn has_placeholder(&self) -> bool {
-        self.placeholder.get()
+    pub fn has_bad_chunks(&self) -> bool {
+        self.bad_chunks.get()
+    }
+
+    /// Records that the request has made progress.
+    pub fn touch(&self) {
+        self.last_progress.set(Some(Instant::now()));
+    }
+
+    /// Returns the time since the request last made progress.
+    #[must_use]
+    pub fn idle_time(&self) -> Duration {
+        self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
     }
 
     /// Why the body was refused on its way, if it was. For HTTP/1 the gate knows it.
@@ -235,7 +249,7 @@ pub struct RequestBody {
     inner: Inbound,
     meter: Rc<Meter>,
     flow: PacedBody,
-    watch: Option<Watch>,
+    signer: Option<Box<ChunkSigner>>,
     held: Option<WaitForGoAhead>,
 }
 
@@ -246,7 +260,7 @@ impl RequestBody {
         let inner = inner.into();
         let meter = Rc::new(Meter::default());
         meter.done.set(inner.is_whole());
-        (Self { inner, meter: Rc::clone(&meter), flow: PacedBody::default(), watch: None, held: None }, meter)
+        (Self { inner, meter: Rc::clone(&meter), flow: PacedBody::default(), signer: None, held: None }, meter)
     }
 
     /// The same, under rules.
@@ -255,22 +269,23 @@ impl RequestBody {
         Self { flow: PacedBody::under(Some(rules)), ..self }
     }
 
-    /// The same, and it breaks off when a placeholder comes.
+    /// Replaces the signatures of an `aws-chunked` body as it streams.
     #[must_use]
-    pub fn watched(self) -> Self {
-        Self { watch: Some(Watch::default()), ..self }
+    pub fn signed_by(self, signer: ChunkSigner) -> Self {
+        Self { signer: Some(Box::new(signer)), ..self }
     }
 
-    /// Reads all of it, at most `most` bytes. Trailers are forgotten.
+    /// Buffers the body, without its trailers.
     ///
     /// # Errors
-    /// [`ReadError`]
-    pub async fn read(mut self, most: usize) -> Result<Vec<u8>, ReadError> {
-        let mut whole = Vec::new();
+    /// Fails if the body is longer than `limit` bytes, times out or is aborted.
+    pub async fn read(&mut self, limit: usize) -> Result<Vec<u8>, ReadError> {
+        let announced = usize::try_from(self.size_hint().lower()).ok().filter(|length| *length <= limit);
+        let mut whole = Vec::with_capacity(announced.ok_or(ReadError::TooLong)?);
         while let Some(frame) = self.frame().await {
             let frame = frame.map_err(|_| if self.meter.is_late() { ReadError::Late } else { ReadError::Broken })?;
             let data = frame.into_data().unwrap_or_default();
-            if whole.len() + data.len() > most {
+            if whole.len() + data.len() > limit {
                 return Err(ReadError::TooLong);
             }
             whole.extend_from_slice(&data);
@@ -287,7 +302,7 @@ impl RequestBody {
             inner: Inbound::Whole(bytes, place),
             meter: Rc::clone(meter),
             flow: PacedBody::default(),
-            watch: None,
+            signer: None,
             held: None,
         }
     }
@@ -299,6 +314,37 @@ impl RequestBody {
         let _ = self.meter.ahead.set(ahead.clone());
         Self { held: Some(WaitForGoAhead::by(ahead)), ..self }
     }
+
+    fn poll_unsigned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if let Some(held) = &mut self.held
+            && let Err(error) = ready!(held.poll(cx))
+        {
+            self.meter.broke_off.set(true);
+            return Poll::Ready(Some(Err(error)));
+        }
+        let mut frame = ready!(self.flow.poll(cx, |cx| self.inner.poll_frame(cx), || BodyError::Late));
+        self.held = None;
+        match &mut frame {
+            Some(Ok(frame)) => {
+                let data = frame.data_ref().filter(|_| !matches!(self.inner, Inbound::Whole(..)));
+                self.meter.bytes.set(self.meter.bytes.get() + data.map_or(0, Bytes::len) as u64);
+                self.meter.touch();
+                if let Some(trailers) = frame.trailers_mut() {
+                    strip_trailers(trailers);
+                }
+            }
+            Some(Err(BodyError::Refused { refusal, .. })) => self.meter.refusal.set(Some(*refusal)),
+            Some(Err(BodyError::Late)) => self.meter.late.set(true),
+            Some(Err(_)) | None => {}
+        }
+        // Whoever gets trailers may not ask for the end behind them.
+        let is_last = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+        let ended = is_last || self.flow.is_empty() && self.inner.is_whole();
+        let failed = matches!(frame, Some(Err(_)));
+        self.meter.done.set(ended && !failed);
+        self.meter.broke_off.set(failed);
+        Poll::Ready(frame)
+    }
 }
 
 impl Body for RequestBody {
@@ -307,43 +353,21 @@ impl Body for RequestBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
-        if let Some(held) = &mut this.held
-            && let Err(error) = ready!(held.poll(cx))
-        {
-            this.meter.broke_off.set(true);
-            return Poll::Ready(Some(Err(error)));
-        }
-        let mut frame = ready!(this.flow.poll(cx, |cx| this.inner.poll_frame(cx), || BodyError::Late));
-        this.held = None;
-        match &mut frame {
-            Some(Ok(frame)) => {
-                let data = frame.data_ref().filter(|_| !matches!(this.inner, Inbound::Whole(..)));
-                let len = data.map_or(0, Bytes::len);
-                let sees = |watch: &mut Watch| {
-                    watch.sees(data.map_or(&[][..], |data| data))
-                        || frame.trailers_ref().is_some_and(|trailers| in_headers(trailers).is_some())
-                };
-                if this.watch.as_mut().is_some_and(sees) {
-                    this.meter.placeholder.set(true);
-                    this.meter.broke_off.set(true);
-                    return Poll::Ready(Some(Err(BodyError::Placeholder)));
-                }
-                this.meter.bytes.set(this.meter.bytes.get() + len as u64);
-                if let Some(trailers) = frame.trailers_mut() {
-                    strip_trailers(trailers);
-                }
+        loop {
+            let mut frame = ready!(this.poll_unsigned(cx));
+            let data = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.data_mut());
+            let Some((signer, data)) = this.signer.as_mut().zip(data) else { return Poll::Ready(frame) };
+            let Some(signed) = signer.push(data) else {
+                this.meter.bad_chunks.set(true);
+                this.meter.broke_off.set(true);
+                this.meter.done.set(false);
+                return Poll::Ready(Some(Err(BodyError::BadChunks)));
+            };
+            if !signed.is_empty() {
+                *data = signed;
+                return Poll::Ready(frame);
             }
-            Some(Err(BodyError::Refused { refusal, .. })) => this.meter.refusal.set(Some(*refusal)),
-            Some(Err(BodyError::Late)) => this.meter.late.set(true),
-            Some(Err(_)) | None => {}
         }
-        // Whoever gets trailers may not ask for the end behind them.
-        let is_last = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
-        let ended = is_last || this.flow.is_empty() && this.inner.is_whole();
-        let failed = matches!(frame, Some(Err(_)));
-        this.meter.done.set(ended && !failed);
-        this.meter.broke_off.set(failed);
-        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -52,7 +52,7 @@ async fn a_call_that_got_its_place_when_the_app_allowed_no_more_ends_long_before
         let (mut app, _) = listener.accept().await.expect("a caller");
         app.write_all(&SETTINGS).await.expect("sent");
         let (request, meter) = call();
-        let asking = send(&mut first, request, &nobody, &meter, false);
+        let asking = send(&mut first, request, &nobody, (&meter, Duration::from_hours(1)), false);
         let answering = async {
             app.read_exact(&mut [0; 24]).await.expect("the preface");
             until_head(&mut app).await;
@@ -67,7 +67,7 @@ async fn a_call_that_got_its_place_when_the_app_allowed_no_more_ends_long_before
         }
         let (request, meter) = call();
         let began = Instant::now();
-        let sent = send(&mut second, request, &nobody, &meter, true).await;
+        let sent = send(&mut second, request, &nobody, (&meter, Duration::from_hours(1)), true).await;
         assert!(matches!(sent, Err(SendFailure::Failed(Reason::UpstreamTimeout, ""))));
         // The call's own deadline is far beyond the timeout of this test.
         assert!(began.elapsed() >= SHUT_TIME, "{:?}", began.elapsed());

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header, request};
-use nova_policy::host::Authority;
+use nova_policy::host::{Authority, Host};
 use nova_policy::input::Input;
 use nova_policy::path::CanonicalPath;
 
@@ -12,8 +12,8 @@ use super::{Connection, Mode};
 use crate::accept::CallSocket;
 use crate::audit::Record;
 use crate::conn::body::{GoAhead, Inbound, ReplyBody, RequestBody};
-use crate::conn::canonical_path;
 use crate::conn::reply::{Form, refusal};
+use crate::conn::{canonical_path, literal_path};
 use crate::copy::Forward;
 use crate::credentials::Body;
 use crate::decide::Permit;
@@ -24,8 +24,8 @@ use crate::gate::{in_a_uri, names_a_socket};
 use crate::headers::{self, join_cookies};
 use crate::reason::Reason;
 use crate::serve::{
-    Asked, Call, Named, Ready, asks_for_websocket, body_rules, check_fields, is_plain, question, readdress,
-    strip_fields,
+    Asked, Call, Named, Ready, asks_for_tls, asks_for_websocket, body_rules, check_fields, method_override, question,
+    readdress,
 };
 
 impl Connection {
@@ -64,19 +64,23 @@ impl Connection {
             forget(&mut head, |named| names_a_socket(named) || (leads_to_one && stands_in(named)));
         }
         let named = self.named(&head, upgrades, record)?;
-        record.dest(named.authority.host().as_str(), self.port(&named.authority).unwrap_or(80));
-        let path = canonical_path(&head.method, &head.uri, record)?;
+        // Inside a tunnel the scheme is ignored: the tunnel decides on TLS.
+        let is_https = !matches!(self.mode, Mode::Inside(_)) && asks_for_tls(&head.uri, upgrades) == Some(true);
+        let port = self.port(&named.authority).or(is_https.then_some(443));
+        record.dest(named.authority.host().as_str(), port.unwrap_or(80));
+        let method_override = method_override(&head, record)?;
+        let asked = Question { host: named.authority.host(), port, is_https, head: &head, method_override, upgrades };
+        let path = self.path(&asked, record)?;
         record.request(head.method.as_str(), path.path());
         if headers::asks_for_datagrams(&head.headers) {
             return Err(Reason::Unsupported);
         }
+        let permit = self.decide(&asked, &path, record).inspect_err(|reason| asked.explain(*reason, record))?;
         let expects = headers::expects(&head.headers);
-        strip_fields(&mut head, &[], record)?;
-        let asked = Question { authority: &named.authority, head: &head, path: &path, upgrades };
-        let permit = self.decide(&asked, record)?;
+        headers::strip_request_headers(&mut head.headers);
         let permit = if in_a_uri(path.path_and_query()).is_ascii() { permit } else { permit.in_http1() };
         if !head.headers.get(header::HOST).is_some_and(|host| named.is_spelled(host.as_bytes())) {
-            note_host(&head.headers, &named.authority, 80, record);
+            note_host(&head.headers, &named.authority, if is_https { 443 } else { 80 }, record);
         }
         call.granted(&permit);
         self.guest.serves();
@@ -88,9 +92,8 @@ impl Connection {
         let rules = body_rules(&self.bounds, &body, speaks);
         let may_wait = expects && speaks != Speaks::Http2 && matches!(body, Inbound::Http1(_));
         let (body, meter) = RequestBody::new(body);
-        let todo = credential::give(&permit, &mut head, record)?;
+        let (body, todo) = credential::give(&permit, &mut head, body.under(rules), record)?;
         let secret = credential::secret_of(&permit, &mut head);
-        let body = if todo == Body::Watch { body.under(rules).watched() } else { body.under(rules) };
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, speaks, self.bounds.answer_gate);
         let request = Request::from_parts(head, body);
         // A body that is read here does not wait until the destination wants it.
@@ -122,8 +125,8 @@ impl Connection {
                 self.last_named.read(host.as_bytes())
             }
             Mode::Proxy | Mode::Socket => {
-                // On the port, origin form is a request to us, and https:// would have to be downgraded or guessed: both are refused.
-                if !is_plain(uri, upgrades) {
+                // On the port, origin form is a request to the proxy itself.
+                if asks_for_tls(uri, upgrades).is_none() {
                     return Err(Reason::Unsupported);
                 }
                 self.last_named.read(uri.authority().ok_or(Reason::BadDestination)?.as_str().as_bytes())
@@ -159,17 +162,32 @@ impl Connection {
         }
     }
 
+    /// Returns the path to decide and forward: the literal one if a rule grants it, otherwise the canonical one.
+    fn path(&self, asked: &Question<'_>, record: &mut Record) -> Result<CanonicalPath, Reason> {
+        let request::Parts { method, uri, .. } = asked.head;
+        let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
+        let is_granted = |port| {
+            let input = asked.input(&self.workload, port, &literal);
+            self.guest.egress.decider.would_grant(self.guest.spec.pod_uid.as_str(), input)
+        };
+        if asked.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted) {
+            return Ok(literal);
+        }
+        canonical_path(method, uri, record).inspect_err(|_| {
+            let fault = format!("{}; keys of an object store need a rule with literal_paths", record.fault_text());
+            record.fault(fault);
+        })
+    }
+
     /// Decides on the named port. Without one it is 80, or 443 with TLS when 80 has no rule at all and 443 has: an upgrade
     /// that the record notes. It never goes the other way.
-    fn decide(&self, asked: &Question<'_>, record: &mut Record) -> Result<Permit, Reason> {
-        let decider = &self.guest.egress.decider;
-        let host = asked.authority.host();
-        let on = |port| {
-            let pair = Input::egress_connect(Arc::clone(&self.workload), host, port);
-            question(&pair, asked.head, asked.path, asked.upgrades)
-        };
-        if let Some(port) = self.port(asked.authority) {
-            return decider.decide_read(on(port), self.plaintext, record);
+    fn decide(&self, asked: &Question<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
+        let (decider, host) = (&self.guest.egress.decider, asked.host);
+        let on = |port| asked.input(&self.workload, port, path);
+        match asked.port {
+            Some(port) if asked.is_https => return decider.decide_https(on(port), record),
+            Some(port) => return decider.decide_read(on(port), self.plaintext, record),
+            None => {}
         }
         match decider.decide_read(on(80), self.plaintext, record) {
             Err(Reason::NoGrant) => {}
@@ -209,10 +227,32 @@ fn forget(head: &mut request::Parts, names_none: impl Fn(&[u8]) -> bool) {
 
 /// What a request asks for.
 struct Question<'a> {
-    authority: &'a Authority,
+    host: &'a Host,
+    port: Option<u16>,
+    is_https: bool,
     head: &'a request::Parts,
-    path: &'a CanonicalPath,
+    method_override: Option<&'static str>,
     upgrades: bool,
+}
+
+impl Question<'_> {
+    fn input(&self, workload: &Arc<str>, port: u16, path: &CanonicalPath) -> Input {
+        let pair = Input::egress_connect(Arc::clone(workload), self.host, port);
+        question(&pair, self.head, self.method_override, path, self.upgrades)
+    }
+
+    /// Names the rule option that a denied request needs besides its method and path.
+    fn explain(&self, reason: Reason, record: &mut Record) {
+        let needs = match self.method_override {
+            _ if reason != Reason::L7Mismatch => return,
+            Some(other) => {
+                format!("a method override needs one rule with both {} and {other} in `methods`", self.head.method)
+            }
+            None if self.upgrades => "a WebSocket handshake needs a rule with `upgrade: [websocket]`".to_owned(),
+            None => return,
+        };
+        record.fault(format!("no rule grants this call; {needs}"));
+    }
 }
 
 /// Notes that Host names something else than the target of a request, which alone decides.

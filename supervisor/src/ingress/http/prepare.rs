@@ -18,7 +18,7 @@ use crate::dial::Speaks;
 use crate::headers::{self, join_cookies};
 use crate::reason::Reason;
 use crate::serve::{
-    Call, Named, Ready, asks_for_websocket, body_rules, check_fields, question, readdress, strip_fields,
+    Call, Named, Ready, asks_for_websocket, body_rules, check_fields, method_override, question, readdress,
 };
 
 impl Connection<'_> {
@@ -55,8 +55,9 @@ impl Connection<'_> {
         let path = canonical_path(&head.method, &head.uri, record)?;
         record.request(head.method.as_str(), path.path());
         let upgrades = self.speaks == Speaks::Http1 && asks_for_websocket(&head);
-        strip_fields(&mut head, self.origin.vouched(), record)?;
-        let input = question(self.connect.input(), &head, &path, upgrades);
+        let method_override = method_override(&head, record)?;
+        headers::strip_request_headers_but(&mut head.headers, self.origin.vouched());
+        let input = question(self.connect.input(), &head, method_override, &path, upgrades);
         if upgrades {
             headers::set_websocket(&mut head.headers);
         }

@@ -122,7 +122,7 @@ fn slashes(target: Target) -> Vec<Case<'static>> {
     ]
 }
 
-/// Other methods than the one that is decided.
+/// Overrides that name a method which no rule allows.
 fn overrides() -> Vec<Case<'static>> {
     let fields =
         ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override", "X_HTTP_Method_Override", "x.method.override"];
@@ -135,9 +135,9 @@ fn overrides() -> Vec<Case<'static>> {
     let by_field = |name| Case {
         name,
         ask: Ask { fields: vec![("Content-Length", "0"), (name, "DELETE")], ..ask("POST", ORDER) },
-        fate: Fate::Refused(400, "malformed"),
+        fate: Fate::Refused(403, "l7_mismatch"),
     };
-    let by_query = |path| Case { name: path, ask: ask("GET", path), fate: Fate::Refused(400, "malformed") };
+    let by_query = |path| Case { name: path, ask: ask("GET", path), fate: Fate::Refused(403, "l7_mismatch") };
     fields.into_iter().map(by_field).chain(queries.into_iter().map(by_query)).collect()
 }
 

@@ -101,7 +101,7 @@ fn requests_to_the_proxy_itself_are_refused_with_help_and_the_next_one_is_served
     let targets = [
         "/",
         "http://plain.test:8080/v1/orders/1",
-        "https://plain.test:8080/",
+        "ws://plain.test:8080/",
         "http://evil.test/",
         "http://plain.test:8080/v1/orders/2",
     ];

@@ -134,13 +134,9 @@ fn item_58_a_body_where_none_may_be_reaches_nobody() {
         let bytes = format!("HTTP/1.1 {status}\r\n\r\nEVIL{POISON}");
         judge(&stand, &bytes, Then::Stay, Sees::Whole(status[..3].parse().expect("a status"), ""));
     }
-    bad(
-        &stand,
-        &[
-            "HTTP/1.1 204 No Content\r\nContent-Length: 4\r\n\r\nEVIL".to_owned(),
-            "HTTP/1.1 204 No Content\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n".to_owned(),
-        ],
-    );
+    for rest in ["Content-Length: 4\r\n\r\nEVIL", "Transfer-Encoding: chunked\r\n\r\n4\r\nEVIL\r\n0\r\n\r\n"] {
+        judge(&stand, &format!("HTTP/1.1 204 No Content\r\n{rest}{POISON}"), Then::Stay, Sees::Whole(204, ""));
+    }
 }
 
 #[test]

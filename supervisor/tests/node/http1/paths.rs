@@ -167,7 +167,7 @@ fn item_61_a_header_that_asks_for_another_method_is_refused_in_every_spelling() 
         "X-Method-Override",
         "X.HTTP.Method.Override",
     ];
-    stand.declines(400, &names.map(|name| get("/v1/orders/42", &format!("{name}: DELETE\r\n"))));
+    stand.declines(403, &names.map(|name| get("/v1/orders/42", &format!("{name}: DELETE\r\n"))));
 }
 
 #[test]
@@ -180,12 +180,12 @@ fn item_61_a_parameter_that_asks_for_another_method_is_refused_in_every_spelling
         "_METHOD=delete",
         "%5fmethod=DELETE",
         "_%6dethod=DELETE",
-        "_method%3dx=1&_method",
         "_HttpMethod=PATCH",
         "x-http-method-override=PATCH",
         "$httpMethod=DELETE",
     ];
-    stand.declines(400, &queries.map(|query| get(&format!("/v1/orders/42?{query}"), "")));
+    stand.declines(403, &queries.map(|query| get(&format!("/v1/orders/42?{query}"), "")));
+    stand.declines(400, &[get("/v1/orders/42?_method%3dx=1&_method", "")]);
     let target = "/v1/orders/42?method=DELETE&my_method=x&a=_method";
     stand.serves(get(target, ""), &[200], &[Wanted::line(&format!("GET {target}"))]);
 }

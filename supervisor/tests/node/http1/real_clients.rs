@@ -83,7 +83,7 @@ fn echoes(mut link: Link, _: &App) {
             continue;
         }
         let mut answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n".to_vec();
-        for line in head.split(|&byte| byte == b'\n').filter(|line| line.starts_with(b"X-Kept")) {
+        for line in head.split(|&byte| byte == b'\n').filter(|line| line.starts_with(b"x-kept")) {
             answer.extend_from_slice(line);
             answer.push(b'\n');
         }
@@ -115,7 +115,7 @@ fn values_beyond_ascii_pass_both_ways_byte_for_byte() {
             tls.read_exact(&mut byte).expect("an answer");
             answer.push(byte[0]);
         }
-        let line = [b"X-Kept: ", value, b"\r\n"].concat();
+        let line = [b"x-kept: ", value, b"\r\n"].concat();
         let shown = String::from_utf8_lossy(&answer);
         assert!(answer.windows(line.len()).any(|part| part == line), "{value:?} became {shown}");
     }
@@ -270,13 +270,14 @@ fn an_override_that_names_the_method_itself_changes_nothing() {
     let with = |fields: &str| get("/v1/orders/42", fields);
     stand.declines(
         400,
+        &[with("X-HTTP-Method-Override: GET, DELETE\r\n"), get("/v1/orders/42?_method=GET%20;DELETE", "")],
+    );
+    stand.declines(
+        403,
         &[
-            with("X-HTTP-Method-Override: GET, DELETE\r\n"),
             with("X-HTTP-Method-Override: GET\r\nX-HTTP-Method-Override: DELETE\r\n"),
             with("X-HTTP-Method-Override: GET\r\nX_HTTP_Method: DELETE\r\n"),
-            with("X-HTTP-Method-Override: HEAD\r\n"),
             get("/v1/orders/42?_method=GET&_method=DELETE", ""),
-            get("/v1/orders/42?_method=GET%20;DELETE", ""),
         ],
     );
 }

@@ -294,10 +294,10 @@ fn item_58_answers_without_a_body_end_and_answers_with_two_framings_are_none() {
         let reply = stand.ask(&head(method, &path), None);
         assert_eq!((reply.status(), reply.text().as_str()), (status, body), "{name}: {reply:?}");
     }
-    for name in ["two", "body"] {
+    for (name, status) in [("two", 502), ("body", 204)] {
         let path = format!("/v1/orders/{name}");
         let reply = stand.ask(&head("GET", &path), None);
-        assert!(reply.status() == 502 && !reply.text().contains("evil"), "{name}: {reply:?}");
+        assert!(reply.status() == status && !reply.text().contains("evil"), "{name}: {reply:?}");
         // And nothing of it is the answer to somebody else.
         assert_eq!(stand.ask(&head("GET", "/v1/orders/fine"), None).text(), "fine", "{name}");
     }
@@ -305,7 +305,7 @@ fn item_58_answers_without_a_body_end_and_answers_with_two_framings_are_none() {
 
 #[test]
 fn item_61_what_asks_for_another_method_is_refused_in_every_spelling() {
-    let mut stand = Stand::with(Plan::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
+    let mut stand = Stand::start();
     for name in [
         "x-http-method-override",
         "x_http_method_override",
@@ -314,7 +314,7 @@ fn item_61_what_asks_for_another_method_is_refused_in_every_spelling() {
         "x-method-override",
         "x.http.method.override",
     ] {
-        stand.refuses(&with("GET", ORDER, &[(name, "DELETE")]), None);
+        assert_eq!(stand.get(&[(name, "DELETE")]).status(), 403, "{name}");
     }
     for query in [
         "_method=DELETE",
@@ -327,8 +327,10 @@ fn item_61_what_asks_for_another_method_is_refused_in_every_spelling() {
         "x-http-method-override=PATCH",
         "$httpMethod=DELETE",
     ] {
-        stand.refuses(&head("GET", &format!("{ORDER}?{query}")), None);
+        assert_eq!(stand.ask(&head("GET", &format!("{ORDER}?{query}")), None).status(), 403, "{query}");
     }
+    assert_eq!(stand.seen(), [""; 0]);
+    let mut stand = Stand::with(Plan::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));
     for method in ["TRACE", "TRACK", "trace", "Track", "connect", "Connect"] {
         stand.refuses(&head(method, ORDER), None);
     }

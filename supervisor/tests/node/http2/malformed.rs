@@ -98,7 +98,7 @@ fn fields_that_frame_twice_or_lie_are_refused() {
         &[("proxy-connection", "keep-alive")],
         &[("upgrade", "websocket")],
         &[("te", "gzip")],
-        &[("x-http-method-override", "DELETE")],
+        &[("x-http-method-override", "TRACE")],
         &[("expect", "something")],
     ];
     let mut stream = 1;
@@ -167,12 +167,11 @@ fn methods_that_are_not_carried_are_refused() {
 #[test]
 fn answers_that_are_not_one_message_become_502() {
     let node = Node::with(plan());
-    let answers: [&str; 7] = [
+    let answers: [&str; 6] = [
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "HTTP/1.1 200 OK\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\nConnection: upgrade\r\n\r\n",
-        "HTTP/1.1 204 No Content\r\nContent-Length: 5\r\n\r\nhello",
         "HTTP/2.0 200 OK\r\n\r\n",
         "hello\r\n\r\n",
     ];

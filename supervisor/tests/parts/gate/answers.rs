@@ -32,12 +32,12 @@ fn item_58_answers_with_two_framings_or_none_that_fits_are_refused() {
         &format!("{ok}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
         Refusal::BadTransferEncoding,
     );
-    for head in
-        ["HTTP/1.1 204 No Content\r\nContent-Length: 3\r\n\r\nabc", "HTTP/1.1 100 C\r\nContent-Length: 3\r\n\r\n"]
-    {
-        answer_refused(Method::GET, head, Refusal::UnexpectedBody);
+    // The gate forwards a 204 that announces a body, but never the body.
+    for header in ["Content-Length: 3", "Transfer-Encoding: chunked"] {
+        let head = format!("HTTP/1.1 204 No Content\r\n{header}\r\n\r\n");
+        let released = answers(Method::GET, format!("{head}abc").as_bytes());
+        assert_eq!(released, (head.into_bytes(), 1, 1, Some(Refusal::UnaskedAnswer)));
     }
-    answer_refused(Method::GET, "HTTP/1.1 204 N\r\nTransfer-Encoding: chunked\r\n\r\n", Refusal::UnexpectedBody);
 }
 
 #[test]
