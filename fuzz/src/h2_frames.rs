@@ -60,7 +60,7 @@ pub fn check(data: &[u8]) {
     assert!(outcome.flood.is_some() || outcome.refused.len() + outcome.dropped.len() <= opened.len());
 }
 
-/// Runs the steps until the first flood, on a clock that stands still.
+/// Runs the steps until the first flood, on a fixed clock.
 fn run(peer: Peer, mut steps: &[u8], read_size: usize) -> Outcome {
     let now = Instant::now();
     let (mut limiter, mut outcome) = (Frames::new(peer, now), Outcome::default());

@@ -2,6 +2,7 @@
 //! `cargo test` runs the seeds without libFuzzer.
 
 pub mod h2_frames;
+pub mod hello_tracker;
 pub mod hpack;
 
 use std::ops::Range;
@@ -43,7 +44,7 @@ mod tests {
             println!("{}", path.display());
             let seed = std::fs::read(path).expect("readable");
             check(&seed);
-            for (at, bit) in (0..seed.len().min(128)).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
+            for (at, bit) in (0..seed.len().min(256)).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
                 let mut changed = seed.clone();
                 changed[at] ^= bit;
                 check(&changed);
@@ -54,6 +55,11 @@ mod tests {
     #[test]
     fn hpack_seeds() {
         run_seeds("hpack", crate::hpack::check);
+    }
+
+    #[test]
+    fn hello_tracker_seeds() {
+        run_seeds("hello_tracker", crate::hello_tracker::check);
     }
 
     #[test]
