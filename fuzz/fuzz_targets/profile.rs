@@ -9,7 +9,7 @@ use nova_proto::syscalls::FILTER_MAX;
 
 fuzz_target!(|text: &str| {
     assert!(verify(text.as_bytes(), &VerifyKeys::default()).is_err());
-    let _ = import("foreign", text);
+    let _ = import("foreign", text, None);
     if let Ok(profile) = Profile::parse(text.as_bytes()) {
         let again = Profile::parse(profile.to_json().as_bytes()).expect("its own text");
         assert_eq!((&again, again.sha256()), (&profile, profile.sha256()));
