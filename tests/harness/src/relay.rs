@@ -30,7 +30,10 @@ impl Relay {
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async {
-                let relay = Serving::start(its_own.for_relay(), Handed::default()).expect("the relay starts");
+                // This relay shares the test's network, which has neither the workload's nor the callers' address.
+                let mut relay_config = its_own.for_relay();
+                relay_config.workload_ip = None;
+                let relay = Serving::start(relay_config, Handed::default()).expect("the relay starts");
                 let (trust, _keeper) = trust::prepare(&its_own).await.expect("the files are written");
                 ready.send(trust).expect("somebody waits");
                 relay.serve().await;
