@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
-use clap::{Args, Parser};
+use clap::{Args, Parser, Subcommand};
 use http::uri::Authority;
 use nova_admission::api::Api;
 use nova_admission::certificate::Certificate;
@@ -15,9 +15,11 @@ use nova_admission::pod::Site;
 use nova_admission::server::{self, Webhook};
 use nova_admission::table::Table;
 use nova_admission::watch::Follower;
+use nova_daemon::config::SandboxConfig;
 use nova_daemon::part::Parts;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::{self, Ending};
+use nova_daemon::sandbox::{Sandbox, SandboxError};
 use nova_daemon::sys::wipe_blocks_of_this_thread;
 
 #[global_allocator]
@@ -25,6 +27,15 @@ static ALLOCATOR: nova_daemon::sys::Allocator = nova_daemon::sys::Allocator;
 
 /// Tells authors of pods and policies what is wrong with the socket that they ask for.
 #[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Run with seccomp alone if the kernel has no Landlock
+    #[arg(long, global = true)]
+    allow_no_landlock: bool,
+}
+
+#[derive(Subcommand)]
 enum Command {
     /// Answer the API server: a validating webhook for pods and endpointpolicies
     Serve(Serve),
@@ -68,7 +79,7 @@ struct Policies {
 }
 
 fn main() -> ExitCode {
-    match run(Command::parse()) {
+    match run(Cli::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");
@@ -78,10 +89,11 @@ fn main() -> ExitCode {
 }
 
 /// Everything runs on this one thread, and what it frees is wiped: the key and the token go through buffers of libraries.
-fn run(command: Command) -> anyhow::Result<()> {
+fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     privileges::drop(CapabilitySet::empty(), None)?;
     wipe_blocks_of_this_thread();
     process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
+    confine(&command, allow_no_landlock)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut ending = Ending::watch()?;
@@ -95,6 +107,32 @@ fn run(command: Command) -> anyhow::Result<()> {
             }
         }
     })
+}
+
+fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
+    // This program has no production mode. In a cluster, `runAsNonRoot` refuses root.
+    if rustix::process::geteuid().is_root() {
+        tracing::warn!("running as uid 0; set runAsNonRoot and runAsUser");
+    }
+    let mut sandbox = Sandbox::new(&SandboxConfig { allow_root: true, allow_no_landlock, read: Vec::new() });
+    match command {
+        Command::Serve(options) => {
+            sandbox.read(&options.certificate);
+            sandbox.read(&options.key);
+        }
+        Command::Policies(options) => {
+            sandbox.read(&options.ca);
+            sandbox.read(&options.token);
+            sandbox.write(&options.file);
+            sandbox.resolve(options.server.host());
+        }
+    }
+    match sandbox.enter() {
+        Err(SandboxError::NoLandlock) => {
+            anyhow::bail!("Landlock is not available; enable it, or pass --allow-no-landlock")
+        }
+        entered => Ok(entered.map(drop)?),
+    }
 }
 
 async fn serve(options: Serve, ending: &mut Ending) -> anyhow::Result<()> {

@@ -14,10 +14,12 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags,
     SocketType, connect, recvmsg, send, socket_with,
 };
+use tokio::io::Interest;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::listener::keep_listening;
-use crate::{peer, sys};
+use crate::peer;
+use crate::sys::Socket;
 
 /// How long an answer may take. A broker that is being replaced is back within it.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -57,31 +59,33 @@ pub async fn ask(socket: &Path, question: &Question) -> Result<OwnedFd, AskError
 
 async fn converse(socket: &Path, question: &Question) -> io::Result<Result<OwnedFd, Refusal>> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    // The only socket of ours that has to accept a descriptor.
     let broker = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     // A Unix socket connects at once or not at all.
     connect(&broker, &SocketAddrUnix::new(socket)?)?;
+    let broker = Socket::from(broker);
     let (server, own) = (peer::uid(&broker)?, nix::unistd::geteuid().as_raw());
     if server != 0 && server != own {
         let text = format!("{} is served by uid {server}, not by root; remove that socket", socket.display());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     send(&broker, &question.encode(), SendFlags::NOSIGNAL)?;
-    let broker = sys::register(broker)?;
-    loop {
-        let mut ready = broker.readable().await?;
-        if let Ok(answer) = ready.try_io(|broker| receive(broker.get_ref())) {
-            return answer;
-        }
-    }
+    let broker = broker.register()?;
+    let answer = broker.async_io(Interest::READABLE, receive).await?;
+    // The caller now holds the only descriptor in the queue as well, so closing cannot block.
+    drop(OwnedFd::from(broker.into_inner()));
+    Ok(answer)
 }
 
 /// Reads an answer and takes the descriptor that comes with it.
-fn receive(broker: &OwnedFd) -> io::Result<Result<OwnedFd, Refusal>> {
+fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, Refusal>> {
     // One byte more than an answer has, so that a longer one is seen.
     let mut answer = [0; ANSWER_LEN + 1];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(broker.as_fd(), &mut [IoSliceMut::new(&mut answer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    // At the descriptor limit, a real read would close the app's connection on this thread. A peek leaves it queued.
+    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::PEEK;
+    let received = recvmsg(broker.as_fd(), &mut [IoSliceMut::new(&mut answer)], &mut control, flags)?;
     if received.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
-use tokio::net::UnixStream;
 use tonic::codegen::{Service, http::Uri};
 
 use crate::peer;
+use crate::unix::UnixStream;
 
 /// Connects to one socket, and talks to nobody but the program that should serve it. For
 /// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector); the address that is given there is a formality.

@@ -13,6 +13,8 @@
 //! | [`clock`] | moments by the wall clock that stay when somebody sets it |
 //! | [`backoff`], [`grpc`], [`peer`] | calls to other programs of the node, tried again and again, and to nobody in their place |
 //! | [`privileges`], [`process`], [`watchdog`] | limits, capabilities, signals, the log for people, signs of life |
+//! | [`sandbox`] | Landlock and seccomp for the program itself |
+//! | [`unix`] | Unix sockets whose peer cannot block a thread by passing descriptors |
 //! | [`secrets`] | a thread for clients of services that hand out secrets |
 //! | [`socket_in`], [`broker`] | a socket of an app in the folder of its pod, opened without following any link, by oneself or by who may |
 //! | [`guest`], [`pressure`] | the only way to and from a guest; accept loops that rest while the process lacks what they need |
@@ -57,6 +59,8 @@ pub mod pressure;
 pub mod privileges;
 #[cfg(feature = "runtime")]
 pub mod process;
+#[cfg(feature = "sandbox")]
+pub mod sandbox;
 #[cfg(feature = "runtime")]
 pub mod secrets;
 #[cfg(feature = "runtime")]
@@ -66,6 +70,8 @@ pub mod socket_names;
 pub mod sys;
 #[cfg(feature = "runtime")]
 pub mod terminal;
+#[cfg(feature = "runtime")]
+pub mod unix;
 #[cfg(feature = "runtime")]
 pub mod watchdog;
 

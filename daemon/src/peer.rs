@@ -1,11 +1,12 @@
 //! Who serves a Unix socket.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-use tokio::net::UnixStream;
+
+use crate::unix::UnixStream;
 
 /// Connects to `socket`, which root or the user `uid` must serve. `remedy` says what to do about another one.
 ///
@@ -25,6 +26,6 @@ pub async fn connect(socket: &Path, uid: u32, remedy: &str) -> io::Result<UnixSt
 ///
 /// # Errors
 /// Those of getsockopt(2).
-pub fn uid(socket: &OwnedFd) -> io::Result<u32> {
+pub fn uid(socket: &impl AsFd) -> io::Result<u32> {
     Ok(getsockopt(socket, PeerCredentials)?.uid())
 }

@@ -59,11 +59,20 @@ pub fn raise_file_limit() -> io::Result<u64> {
 /// # Errors
 /// When anything of it fails; the caller must end the program.
 pub fn drop(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), PrivilegeError> {
-    let threads = std::fs::read_dir("/proc/self/task").map_err(step("counting threads"))?.count();
-    if threads != 1 {
-        return Err(PrivilegeError::Threads(threads));
-    }
+    require_single_thread()?;
     keep_only(keep, run_as)
+}
+
+/// Fails if another thread is running, which a per-thread restriction would miss.
+pub(crate) fn require_single_thread() -> Result<(), PrivilegeError> {
+    let threads = std::fs::read_dir("/proc/self/task").map_err(step("counting threads"))?.count();
+    if threads == 1 { Ok(()) } else { Err(PrivilegeError::Threads(threads)) }
+}
+
+/// Returns the uid that the process has after [`drop`] with this `run_as`.
+#[must_use]
+pub fn final_uid(run_as: Option<(u32, u32)>) -> u32 {
+    run_as.map_or_else(|| geteuid().as_raw(), |(uid, _)| uid)
 }
 
 /// Gives up every capability but `keep` in the calling thread, for good: bounding set, ambient set, no new privileges. Also

@@ -15,9 +15,9 @@ use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, fstatfs, open, openat2};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use rustix::net::{SocketAddrUnix, SocketType, connect};
 
-use crate::sys::{is_a_lack, refuse_descriptors};
+use crate::sys::{is_a_lack, unix_socket};
 
 /// `TMPFS_MAGIC` of `linux/magic.h`.
 const TMPFS: c_long = 0x0102_1994;
@@ -69,9 +69,7 @@ pub fn find_in(folder: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, Ref
 /// # Errors
 /// Why there is no connection.
 pub fn connect_to(found: BorrowedFd<'_>) -> Result<OwnedFd, Refusal> {
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).map_err(refusal)?;
-    refuse_descriptors(socket.as_fd());
+    let socket = unix_socket(SocketType::STREAM).map_err(refusal)?;
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", found.as_raw_fd())).map_err(refusal)?;
     connect(&socket, &address).map_err(refusal)?;
     Ok(socket)

@@ -3,12 +3,15 @@
 
 mod allocator;
 mod memory;
+mod socket;
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
 
 pub use self::allocator::{Allocator, Owner, wipe_blocks_of_this_thread, wiped};
 pub use self::memory::SecretBytes;
+pub(crate) use self::socket::recv_without_descriptors;
+pub use self::socket::{Socket, unix_socket};
 
 /// Takes ownership of a descriptor that the parent process left open for us, named by number in the configuration.
 ///
@@ -40,11 +43,11 @@ pub fn is_a_lack(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// Those of the call.
-pub fn accept_nonblocking(listener: &OwnedFd) -> io::Result<OwnedFd> {
+pub fn accept_nonblocking(listener: impl AsFd) -> io::Result<OwnedFd> {
     use std::os::fd::AsRawFd;
 
     use nix::sys::socket::{SockFlag, accept4};
-    let fd = accept4(listener.as_raw_fd(), SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC)?;
+    let fd = accept4(listener.as_fd().as_raw_fd(), SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC)?;
     // SAFETY: the kernel just made this descriptor for us; nobody else knows its number.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
@@ -71,28 +74,6 @@ pub fn bound_vsock_buffer(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
         )
     };
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
-}
-
-/// Lets nobody pass descriptors over a Unix socket, nor over what it accepts from now on. Whoever reads bytes that come with a descriptor, or
-/// hangs up on them, closes it, and the sender can make that take as long as he likes: a socket that lingers holds up the whole thread.
-/// Kernels before 6.16 cannot refuse them.
-pub fn refuse_descriptors(socket: std::os::fd::BorrowedFd<'_>) {
-    use std::os::fd::AsRawFd;
-
-    use nix::libc;
-    /// `SO_PASSRIGHTS` of `asm-generic/socket.h`.
-    const PASS_RIGHTS: libc::c_int = 83;
-    let no: libc::c_int = 0;
-    // SAFETY: the kernel reads one number of this length from a local that lives until the call returns.
-    let _ = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            PASS_RIGHTS,
-            (&raw const no).cast(),
-            size_of::<libc::c_int>() as libc::socklen_t,
-        )
-    };
 }
 
 /// How much of what was written to a TCP connection its other end has not acknowledged yet.

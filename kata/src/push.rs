@@ -7,10 +7,10 @@ use std::io;
 use std::time::Duration;
 
 use nova_daemon::guest::{Address, connect};
+use nova_daemon::unix::UnixStream;
 use nova_proto::link::CONFIG_PORT;
 use nova_proto::push::{ANSWER_HEAD_LEN, Answer, encode_head};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::shim::Place;

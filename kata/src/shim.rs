@@ -12,8 +12,8 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nova_daemon::guest::{Address, Transport};
+use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// Where shims have the folders of their sandboxes: that in Go, and that in Rust. Some releases of the first use both.

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use nova_daemon::guest::GuestSocket;
 use nova_daemon::pressure::{AcceptBackoff, Pressure};
+use nova_daemon::unix::UnixStream;
 use nova_policy::workloads;
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
 
@@ -232,7 +233,7 @@ fn start<S: Service>(service: &Rc<S>, job: Job) {
             Err(error) => tracing::error!(%error, port = %port.open.spec.name, "a listener cannot be registered"),
         },
         Job::Guest(GuestArrival { admission, turn, way, stream, on }) => {
-            if let Ok(stream) = UnixStream::from_std(stream) {
+            if let Ok(stream) = UnixStream::new(stream) {
                 tokio::task::spawn_local(way.arrive(Rc::clone(service).guest(admission, turn, stream, on)));
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_daemon::audit::{self, Lines, Log, Purpose};
+use nova_daemon::causes::on_one_line;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::Sheet;
 use nova_daemon::operator::{self, OperatorSocket};
@@ -12,6 +13,7 @@ use nova_daemon::part::{Part, Parts};
 use nova_daemon::pressure::Pressure;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::{self, Ending};
+use nova_daemon::sandbox::{self, Confinement, Sandbox};
 use serde::Serialize;
 
 use crate::config::Config;
@@ -26,8 +28,25 @@ pub(crate) fn run(config: &Config) -> Result<(), String> {
     privileges::raise_file_limit().map_err(|error| format!("the limit of open files cannot be raised: {error}"))?;
     privileges::drop(CapabilitySet::empty(), config.run_as).map_err(|error| error.to_string())?;
     process::log_to_stderr().map_err(|error| error.to_string())?;
+    let confinement = sandbox_of(config).enter().map_err(|error| on_one_line(&error))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|error| format!("no threads can be started: {error}"))?.block_on(serve(config))
+    runtime.map_err(|error| format!("no threads can be started: {error}"))?.block_on(serve(config, confinement))
+}
+
+/// Lists everything that this daemon opens after startup.
+fn sandbox_of(config: &Config) -> Sandbox {
+    let mut sandbox = Sandbox::new(&config.sandbox);
+    let profiles = &config.profiles;
+    for path in [&config.endpoints, &profiles.dir, &profiles.keys].into_iter().chain(&profiles.bundle) {
+        sandbox.read(path);
+    }
+    if let Some(file) = &profiles.serials {
+        sandbox.write(file);
+    }
+    sandbox.log(&config.audit.file);
+    sandbox.listen(&config.socket);
+    sandbox.listen_beneath(&config.guests.root);
+    sandbox
 }
 
 /// What is wrong with the files that the configuration names.
@@ -35,6 +54,8 @@ pub(crate) fn mistakes(config: &Config) -> Vec<String> {
     let profiles = Profiles::new(&config.profiles, &config.node);
     let mut mistakes = profiles.look();
     mistakes.extend(profiles.ignored());
+    let confinable = sandbox::check(&config.sandbox, privileges::final_uid(config.run_as));
+    mistakes.extend(confinable.err().map(|error| error.to_string()));
     match endpoints::read(&config.endpoints, &config.node) {
         Ok((_, rows)) => mistakes.extend(rows),
         Err(mistake) => mistakes.push(mistake),
@@ -55,7 +76,7 @@ fn folder_of(file: &Path) -> &Path {
     file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-async fn serve(config: &Config) -> Result<(), String> {
+async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> {
     let mut ending = Ending::watch().map_err(|error| error.to_string())?;
     let while_it_fails =
         if config.audit.required { "every call that asks is refused until it can" } else { "calls go on without it" };
@@ -84,7 +105,8 @@ async fn serve(config: &Config) -> Result<(), String> {
         tokio::spawn(Arc::clone(&guests).accept_vsock(listener));
     }
     let record = Record { log: log.clone(), required: config.audit.required };
-    let all: [Arc<dyn Part>; 4] = [profiles, Arc::clone(&guests) as _, Arc::new(record), Arc::new(pressure)];
+    let all: [Arc<dyn Part>; 5] =
+        [profiles, Arc::clone(&guests) as _, Arc::new(record), Arc::new(pressure), Arc::new(confinement)];
     let parts = Parts::new(all.into());
     tokio::spawn(Arc::clone(&parts).follow());
     tokio::spawn(Arc::clone(&guests).keep_journals());

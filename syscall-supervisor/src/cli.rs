@@ -12,7 +12,7 @@ use crate::questions::Question;
 use crate::{app, tables};
 
 /// Where the operator's socket is when nobody says it: beside that of the network's supervisor.
-const SOCKET: &str = "/run/nova/syscalls.sock";
+const SOCKET: &str = "/run/nova/**/syscalls.sock";
 
 /// The syscall supervisor of a node, and its operator's commands.
 #[derive(Parser)]

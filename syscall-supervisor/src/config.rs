@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nova_daemon::config::{self, Document, value};
+use nova_daemon::config::{self, Document, SandboxConfig, value};
 use nova_daemon::report::Report;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
 
@@ -31,6 +31,8 @@ pub struct Config {
     pub(crate) audit: AuditConfig,
     /// The operator's socket.
     pub socket: PathBuf,
+    /// Exceptions to the sandbox.
+    pub(crate) sandbox: SandboxConfig,
 }
 
 /// `[profiles]`
@@ -85,8 +87,8 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        document.only_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin"]);
-        let node = node(&document);
+        document.only_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin", "sandbox"]);
+        let (node, sandbox) = node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "write the path of the endpoints file, such as \"endpoints.yaml\"");
         section.finish();
@@ -98,7 +100,18 @@ impl Config {
         let all = || {
             let (node, record, hold, run_as) = node?;
             let (endpoints, profiles, guests) = (endpoints?, profiles?, guests?);
-            Some(Self { node, record, hold, run_as, endpoints, profiles, guests, audit: audit?, socket: socket? })
+            Some(Self {
+                node,
+                record,
+                hold,
+                run_as,
+                endpoints,
+                profiles,
+                guests,
+                audit: audit?,
+                socket: socket?,
+                sandbox,
+            })
         };
         all().ok_or_else(Report::default)
     }
@@ -107,7 +120,7 @@ impl Config {
 /// Name, whether it records, how long calls wait for people, and whom the process becomes.
 type Node = (String, bool, Option<Duration>, Option<(u32, u32)>);
 
-fn node(document: &Document<'_>) -> Option<Node> {
+fn node(document: &Document<'_>) -> (Option<Node>, SandboxConfig) {
     let mut section = document.section("node");
     let id = section.required("id", value::name, "write the node's name, such as \"node-1\"");
     let mode = section.optional("mode", value::word(&["production", "dev"]));
@@ -124,7 +137,7 @@ fn node(document: &Document<'_>) -> Option<Node> {
     }
     let run_as = config::run_as(&mut section);
     section.finish();
-    Some((id?, record, hold, run_as))
+    (id.map(|id| (id, record, hold, run_as)), config::sandbox(document, !is_production))
 }
 
 fn profiles(document: &Document<'_>) -> Option<ProfileConfig> {

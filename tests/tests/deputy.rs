@@ -25,7 +25,7 @@ use nova_proto::broker::{Question, Refusal, What};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_tests::lab::wait_for;
-use nova_uds_csi::broker::{Broker, BrokerSocket, serve};
+use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use nova_uds_csi::carrier::Carrier;
 use tokio::runtime::Runtime;
 
@@ -150,7 +150,8 @@ fn listen(path: &Path, number: u8) -> anyhow::Result<()> {
 }
 
 fn start_broker(path: &Path, root: PathBuf) -> anyhow::Result<()> {
-    let (socket, broker) = (BrokerSocket::bind(path, None)?, Arc::new(Broker::new(root, vec![0])));
+    let (socket, broker) =
+        (BrokerSocket::bind(path, None)?, Arc::new(Broker::new(root, vec![0], ClientIds::DANGEROUS_ROOT)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || runtime.block_on(serve(&socket, broker)));
     Ok(())

@@ -7,7 +7,7 @@ use nova_daemon::causes;
 use nova_daemon::part::Parts;
 use nova_daemon::process::Ending;
 
-use crate::broker::{Broker, BrokerOptions};
+use crate::broker::{Broker, BrokerOptions, ClientIds};
 use crate::carrier::Carrier;
 use crate::mounts::Table;
 use crate::plugin::Plugin;
@@ -57,10 +57,12 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     // First: where another driver answers, this one ends here. It would take the other sockets from it.
     servers.operator(&places.operator(), Parts::new(vec![Arc::clone(&tally) as _]))?;
     tell_of_private_mounts([&carrier.root, &places.kubelet.join("pods")]);
+    let client = ClientIds { uid: asked.client_uid, gid: asked.client_gid };
     if asked.broker_socket.is_some() {
+        check_client(client)?;
         carrier.close(asked.supervisor_gid).map_err(|error| causes::on_one_line(&error))?;
     }
-    let broker = Arc::new(Broker::new(carrier.root.clone(), asked.supervisor_uid));
+    let broker = Arc::new(Broker::new(carrier.root.clone(), asked.supervisor_uid, client));
     let plugin = Plugin {
         name: places.driver.clone(),
         node,
@@ -89,6 +91,21 @@ pub(crate) async fn run(config: Config) -> Result<(), String> {
     servers.end().await;
     drop(calls);
     outcome
+}
+
+/// Fails at startup if the broker could not connect under these ids.
+fn check_client(client: ClientIds) -> Result<(), String> {
+    let ClientIds { uid, gid } = client;
+    if uid == 0 || gid == 0 {
+        return Err("apps would take every client for root\nset --client-uid and --client-gid to unused ids".to_owned());
+    }
+    client.run(|| ()).map_err(|error| {
+        format!(
+            "failed to switch to {uid}:{gid}: {error}\n\
+             grant CAP_SETUID and CAP_SETGID, and choose --client-uid and --client-gid\n\
+             from the ids that this user namespace maps"
+        )
+    })
 }
 
 /// In a container whose mounts stay inside, volumes would seem to work, and no pod and no supervisor would see them.

@@ -6,10 +6,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use nova_daemon::socket_names::SocketNames;
+use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{UnixListener, UnixStream};
-use tokio_stream::wrappers::UnixListenerStream;
-use tokio_stream::{Stream, StreamExt};
+use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 /// A connection on which every call names a host.
@@ -21,8 +20,18 @@ pub(crate) struct Incoming {
 impl Incoming {
     /// All that come on `listener`.
     pub(crate) fn on(listener: UnixListener) -> impl Stream<Item = io::Result<Self>> {
-        let named = |stream| Self { stream, names: SocketNames::any() };
-        UnixListenerStream::new(listener).map(move |accepted| accepted.map(named))
+        Connections(listener)
+    }
+}
+
+struct Connections(UnixListener);
+
+impl Stream for Connections {
+    type Item = io::Result<Incoming>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let accepted = ready!(self.0.poll_accept(cx)).and_then(UnixStream::new);
+        Poll::Ready(Some(accepted.map(|stream| Incoming { stream, names: SocketNames::any() })))
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use nova_daemon::causes;
-use tokio::net::UnixListener;
+use nova_daemon::unix::UnixListener;
 use tokio::sync::Notify;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};

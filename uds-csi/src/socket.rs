@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use nova_daemon::unix::UnixListener;
 use thiserror::Error;
-use tokio::net::UnixListener;
 
 /// Why there is no socket.
 #[derive(Debug, Error)]

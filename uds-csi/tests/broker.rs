@@ -16,7 +16,7 @@ use nova_harness::{PATIENCE, unshared, until};
 use nova_proto::broker::{ANSWER_LEN, Question, Refusal, What, decode_answer};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{CALL_SOCKET, SocketFile};
-use nova_uds_csi::broker::{Broker, BrokerSocket, serve};
+use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketType};
 use tokio::io::AsyncWriteExt;
@@ -89,7 +89,7 @@ impl Drop for Node {
 }
 
 fn start(runtime: &Runtime, dir: &Path, supervisor: u32) -> (Arc<Broker>, JoinHandle<()>) {
-    let broker = Arc::new(Broker::new(dir.to_owned(), vec![supervisor]));
+    let broker = Arc::new(Broker::new(dir.to_owned(), vec![supervisor], ClientIds::DANGEROUS_ROOT));
     let socket = BrokerSocket::bind(&dir.join("broker.sock"), None).expect("bound");
     let answering = Arc::clone(&broker);
     let serving = runtime.spawn(async move { serve(&socket, answering).await.expect("it serves") });
@@ -192,7 +192,8 @@ fn an_app_that_has_filled_its_folder_is_told_apart_from_a_broker_that_fails() {
 fn each_of_a_crowd_that_asks_at_once_is_answered() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("broker.sock");
-    let broker = Broker::new(dir.path().to_owned(), vec![rustix::process::geteuid().as_raw()]);
+    let broker =
+        Broker::new(dir.path().to_owned(), vec![rustix::process::geteuid().as_raw()], ClientIds::DANGEROUS_ROOT);
     let socket = BrokerSocket::bind(&path, None).expect("bound");
     let question = question(What::Dial, "pod-a", "app.sock").encode();
     // Far more than there are places, and all of them have asked before the first one is answered.
@@ -330,9 +331,9 @@ impl Drop for Over<'_> {
 
 /// Accepts as a supervisor does, and answers with its number.
 async fn supervisor(broker: PathBuf, number: u8) {
-    let accept = move |listener: tokio::net::UnixListener| async move {
+    let accept = move |listener: nova_daemon::unix::UnixListener| async move {
         loop {
-            let (mut caller, _) = listener.accept().await.expect("a caller");
+            let mut caller = listener.accept().await.expect("a caller");
             // What the caller got is for the caller to say.
             let _ = caller.write_all(&[number]).await;
             // The other supervisor shall have its turn.

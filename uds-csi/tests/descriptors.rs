@@ -9,7 +9,7 @@ use nova_harness::unshared;
 use nova_proto::broker::{Question, What};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{CALL_SOCKET, SocketFile};
-use nova_uds_csi::broker::Broker;
+use nova_uds_csi::broker::{Broker, ClientIds};
 use nova_uds_csi::carrier::Carrier;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -33,7 +33,7 @@ fn an_app_passes_no_descriptor_to_the_supervisor_which_would_have_to_close_it() 
     let carrier = Carrier { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
     let pod = PodUid::new("pod-a").expect("a uid");
     let folder = carrier.make(&pod, 0).expect("mounted");
-    let broker = Broker::new(dir.path().to_owned(), Vec::new());
+    let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::DANGEROUS_ROOT);
     let open = |what, file| {
         let file = SocketFile::new(file).expect("a name");
         broker.answer(&Question { what, pod: pod.clone(), file }).expect("opened")

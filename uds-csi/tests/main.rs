@@ -3,5 +3,6 @@
 #![allow(clippy::panic, reason = "tests fail by panicking")]
 
 mod broker;
+mod credentials;
 mod descriptors;
 mod node;

@@ -32,7 +32,7 @@ pub(crate) fn wait_for<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
 
 pub(crate) fn program() -> Command {
     let mut program = Command::new(env!("CARGO_BIN_EXE_nova-admission"));
-    program.stdin(Stdio::null()).env_remove("RUST_LOG");
+    program.arg("--allow-no-landlock").stdin(Stdio::null()).env_remove("RUST_LOG");
     program
 }
 

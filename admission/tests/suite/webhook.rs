@@ -117,3 +117,18 @@ fn it_ends_when_it_is_told_to_and_does_not_start_without_a_certificate() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && said.contains("/none does not exist; publish it there"), "{said}");
 }
+
+#[test]
+fn filters_every_thread() {
+    let webhook = Webhook::start();
+    nova_harness::kernel::assert_filtered(webhook.process.0.id());
+}
+
+#[test]
+fn requires_landlock() {
+    nova_harness::kernel::without_landlock(|| {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_nova-admission"));
+        let output = program.args(["serve", "--certificate", "none", "--key", "none"]).output().expect("it runs");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("pass --allow-no-landlock"), "{output:?}");
+    });
+}

@@ -1,19 +1,18 @@
 //! Accepts on a socket that the broker keeps for all instances of a supervisor alike.
 
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixListener as StdUnixListener;
 use std::path::Path;
 use std::time::Duration;
 
 use nova_proto::broker::Question;
 use rustix::fs::fstat;
-use tokio::net::UnixListener;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use super::{AskError, ask};
 use crate::causes::on_one_line;
+use crate::sys::Socket;
+use crate::unix::UnixListener;
 
 /// How often the broker is asked whether the socket is still the same. A new broker has another one, and so has an app that removed it.
 const AGAIN: Duration = Duration::from_secs(2);
@@ -56,10 +55,10 @@ where
 /// The listener, with what tells it from another one.
 async fn listener(broker: &Path, question: &Question) -> Result<(u64, UnixListener), AskError> {
     let given = ask(broker, question).await?;
-    register(given).map_err(AskError::Unreachable)
+    register(given.into()).map_err(AskError::Unreachable)
 }
 
-fn register(given: OwnedFd) -> io::Result<(u64, UnixListener)> {
+fn register(given: Socket) -> io::Result<(u64, UnixListener)> {
     let number = fstat(&given)?.st_ino;
-    Ok((number, UnixListener::from_std(StdUnixListener::from(given))?))
+    Ok((number, UnixListener::new(given)?))
 }

@@ -4,6 +4,27 @@ use std::path::PathBuf;
 
 use super::{Document, Section, value};
 
+/// The `[sandbox]` section. The default is that of production.
+#[derive(Debug, Clone, Default)]
+pub struct SandboxConfig {
+    /// Whether the daemon may run as uid 0.
+    pub allow_root: bool,
+    /// Whether the daemon may run with seccomp alone on a kernel without Landlock.
+    pub allow_no_landlock: bool,
+    /// Further files and directories that the daemon may read.
+    pub read: Vec<PathBuf>,
+}
+
+/// Reads `[sandbox]`. In dev mode both exceptions default to true.
+pub fn sandbox(document: &Document<'_>, is_dev: bool) -> SandboxConfig {
+    let mut section = document.optional_section("sandbox");
+    let allow_root = section.optional("allow_root", value::flag).unwrap_or(is_dev);
+    let allow_no_landlock = section.optional("allow_no_landlock", value::flag).unwrap_or(is_dev);
+    let read = section.list("read", value::path).into_iter().map(|path| section.path(path)).collect();
+    section.finish();
+    SandboxConfig { allow_root, allow_no_landlock, read }
+}
+
 /// `uid` and `gid`: whom the daemon becomes after its start, which then needs root.
 pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
     // u32::MAX means "unchanged" to the kernel, and 0 would keep every right.

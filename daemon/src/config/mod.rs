@@ -8,6 +8,6 @@ mod common;
 mod document;
 pub mod value;
 
-pub use common::{admin_socket, audit_file, run_as};
+pub use common::{SandboxConfig, admin_socket, audit_file, run_as, sandbox};
 pub use document::{Document, Parse, Section, read};
 pub use value::Mistake;

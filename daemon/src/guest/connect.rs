@@ -11,11 +11,11 @@ use nova_proto::hello::{Hello, Kind, Status};
 use nova_proto::ids::BootToken;
 use nova_proto::link::MIN_GUEST_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::{GuestStream, hybrid};
 use crate::sys;
+use crate::unix::UnixStream;
 
 /// How long it may take to reach the relay.
 const DIAL_DEADLINE: Duration = Duration::from_secs(8);
@@ -136,5 +136,5 @@ async fn connect_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
         return Err(io::Error::from_raw_os_error(code));
     }
     let socket: OwnedFd = socket.into_inner();
-    UnixStream::from_std(socket.into())
+    UnixStream::new(socket.into())
 }

@@ -6,9 +6,9 @@ use nova_proto::framed::Channel;
 use nova_proto::hello::{HEAD_LEN, Hello, parse_head};
 use nova_proto::ids::BootToken;
 use tokio::io::AsyncReadExt;
-use tokio::net::UnixStream;
 
 use super::GuestStream;
+use crate::unix::UnixStream;
 
 /// A guest that has not said hello after this long holds a descriptor for nothing.
 const HELLO_DEADLINE: Duration = Duration::from_secs(2);

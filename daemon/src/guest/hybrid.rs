@@ -14,8 +14,9 @@ use std::task::{Context, Poll, ready};
 
 use nova_proto::link::{HYBRID_LINE_MAX, hybrid_connect, parse_hybrid_ok};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::runtime::Handle;
+
+use crate::unix::UnixStream;
 
 /// A guest that owes so many answers is not asked again until one has come.
 const MANY_OWED: usize = 32;

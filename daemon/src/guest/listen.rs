@@ -2,16 +2,16 @@
 //! up: a full backlog stalls every stream of a VM on hybrid links, so only a guest that floods its own may fill it.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::net::UnixStream as StdUnixStream;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, VsockAddr};
 use tokio::io::unix::AsyncFd;
-use tokio::net::UnixListener;
 
 use super::GuestSocket;
-use crate::sys::refuse_descriptors;
+use crate::peer;
+use crate::sys::unix_socket;
+use crate::unix::UnixListener;
 
 /// Deep enough that a burst of a whole VM's connections fits.
 const BACKLOG: i32 = 4096;
@@ -41,16 +41,13 @@ impl Listener {
         name.push(format!("_{port}"));
         let path = PathBuf::from(name);
         remove_stale_socket(&path)?;
-        let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        refuse_descriptors(socket.as_fd());
+        let socket = socket2::Socket::from(unix_socket(rustix::net::SocketType::STREAM)?);
         socket.bind(&socket2::SockAddr::unix(&path)?)?;
         if vmm_uid != 0 && vmm_uid != nix::unistd::geteuid().as_raw() {
             let_others_connect(&path)?;
         }
         socket.listen(BACKLOG)?;
-        let listener: std::os::unix::net::UnixListener = OwnedFd::from(socket).into();
-        Ok(Self { socket: UnixListener::from_std(listener)?, path, vmm_uid })
+        Ok(Self { socket: UnixListener::new(OwnedFd::from(socket).into())?, path, vmm_uid })
     }
 
     /// Where the socket is. Whoever owns the endpoint removes it.
@@ -64,11 +61,11 @@ impl Listener {
     /// # Errors
     /// Those of `accept`; the caller backs off on a lack of descriptors.
     pub async fn accept(&self) -> io::Result<Accepted> {
-        let (stream, _) = self.socket.accept().await?;
-        if stream.peer_cred()?.uid() != self.vmm_uid {
+        let stream = self.socket.accept_socket().await?;
+        if peer::uid(&stream)? != self.vmm_uid {
             return Ok(Accepted::WrongPeer);
         }
-        Ok(Accepted::Guest(stream.into_std()?))
+        Ok(Accepted::Guest(stream))
     }
 }
 
@@ -128,7 +125,7 @@ impl VsockListener {
             let Ok(accepted) = accepted else { continue };
             let stream: OwnedFd = accepted?;
             let peer = socket::getpeername::<VsockAddr>(stream.as_raw_fd())?;
-            return Ok((peer.cid(), StdUnixStream::from(stream)));
+            return Ok((peer.cid(), stream.into()));
         }
     }
 }

@@ -10,10 +10,10 @@ mod hybrid;
 mod listen;
 mod strangers;
 
-use std::os::unix::net::UnixStream as StdUnixStream;
-
 use nova_proto::framed::Channel;
-use tokio::net::UnixStream;
+
+use crate::sys::Socket;
+use crate::unix::UnixStream;
 
 pub use connect::{Address, DialError, Transport, connect, is_gone, open};
 pub use hello::{HelloFailure, receive};
@@ -25,7 +25,7 @@ pub use strangers::Strangers;
 const VSOCK_BUFFER: u64 = 64 * 1024;
 
 /// A guest connection as it is handed to a data-plane thread: connected, not registered with any runtime.
-pub type GuestSocket = StdUnixStream;
+pub type GuestSocket = Socket;
 
 /// A guest connection after its hello.
 pub type GuestStream = Channel<UnixStream>;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use rustix::net::{SendFlags, send};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::protocol::{Code, Failure, Response};
 use super::socket::{OperatorSocket, may_ask, own_uid};
+use crate::unix::UnixStream;
 
 /// Clients at once; one more is told to come again.
 pub const MAX_CLIENTS: usize = 16;
@@ -47,12 +48,12 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
             () = &mut stop => return Ok(()),
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => admit(stream, &answer, &mut clients),
+                Ok(stream) => admit(stream, &answer, &mut clients),
                 // Out of descriptors, which is when an operator has questions: one client gets the one that was kept.
                 Err(error) => {
                     tracing::warn!(%error, "the operator's socket cannot accept a client");
                     spare.give_up();
-                    if let Some(Ok((stream, _))) = listener.accept().now_or_never() {
+                    if let Some(Ok(stream)) = listener.accept().now_or_never() {
                         admit(stream, &answer, &mut clients);
                     }
                     // The error stays until a descriptor is free, so wait instead of spinning. A client that goes leaves its
@@ -102,7 +103,7 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
     match refusal {
         // One small write into an empty socket buffer: it does not wait.
         Some(failure) => {
-            let _ = stream.try_write(&line(&Response::Error(failure)));
+            let _ = send(&stream, &line(&Response::Error(failure)), SendFlags::NOSIGNAL);
         }
         None => {
             let answer = Arc::clone(answer);
@@ -111,23 +112,19 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
     }
 }
 
-async fn talk<Q: DeserializeOwned + Send + 'static>(
-    mut stream: UnixStream,
-    answer: Arc<impl Answer<Q>>,
-) -> io::Result<()> {
-    let (reader, mut writer) = stream.split();
-    let mut reader = BufReader::new(reader);
+async fn talk<Q: DeserializeOwned + Send + 'static>(stream: UnixStream, answer: Arc<impl Answer<Q>>) -> io::Result<()> {
+    let mut stream = BufReader::new(stream);
     let mut question = Vec::new();
     loop {
         question.clear();
-        let mut bounded = (&mut reader).take(MAX_LINE as u64 + 1);
+        let mut bounded = (&mut stream).take(MAX_LINE as u64 + 1);
         let got = timeout(DEADLINE, bounded.read_until(b'\n', &mut question)).await??;
         if got == 0 {
             return Ok(());
         }
         let whole = question.last() == Some(&b'\n');
         let response = if whole { respond(&question, &answer).await } else { too_long() };
-        timeout(DEADLINE, writer.write_all(&line(&response))).await??;
+        timeout(DEADLINE, stream.write_all(&line(&response))).await??;
         // After half a question nobody knows where the next one starts.
         if !whole {
             return Ok(());

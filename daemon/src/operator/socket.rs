@@ -2,13 +2,16 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
 use crate::files;
+use crate::sys::Socket;
+use crate::unix::{self, UnixListener};
 
 /// Why the operator's socket cannot be opened.
 #[derive(Debug, Error)]
@@ -55,7 +58,7 @@ pub enum SocketError {
 /// The bound socket. Dropping it removes the path, if what is there is still ours.
 #[derive(Debug)]
 pub struct OperatorSocket {
-    listener: UnixListener,
+    listener: Socket,
     path: PathBuf,
     inode: (u64, u64),
 }
@@ -73,9 +76,8 @@ impl OperatorSocket {
         // Bound under another name first: by the time clients find it, its mode is set and it listens.
         let early = folder.join(format!(".{}", std::process::id()));
         let _ = fs::remove_file(&early);
-        let listener = UnixListener::bind(&early).map_err(failed)?;
+        let listener = unix::listen(&early).map_err(failed)?;
         let placed = fs::set_permissions(&early, fs::Permissions::from_mode(0o660))
-            .and_then(|()| listener.set_nonblocking(true))
             .and_then(|()| fs::symlink_metadata(&early))
             .and_then(|meta| fs::rename(&early, path).map(|()| (meta.dev(), meta.ino())));
         let inode = placed.map_err(|error| {
@@ -101,8 +103,8 @@ impl OperatorSocket {
     }
 
     /// The same socket, for a runtime.
-    pub(super) fn listener(&self) -> io::Result<tokio::net::UnixListener> {
-        tokio::net::UnixListener::from_std(self.listener.try_clone()?)
+    pub(super) fn listener(&self) -> io::Result<UnixListener> {
+        UnixListener::new(self.listener.as_fd().try_clone_to_owned()?.into())
     }
 }
 

@@ -59,7 +59,7 @@ async fn follow(broker: PathBuf, door: Arc<Door>, pair: Pair) {
             open.entry(file).or_insert_with_key(|file| accept(&broker, &spec.pod_uid, file, &door, on));
         }
         if serves {
-            word.get_or_insert_with(|| Task::start(pair.serve_calls(spec.ip).map(drop)));
+            word.get_or_insert_with(|| Task::start(pair.clone().serve_calls(spec.ip).map(drop)));
         }
         let _ = tokio::time::timeout(LOOK, stage.changed()).await;
     }

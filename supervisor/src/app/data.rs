@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpStream, UnixStream};
+use nova_daemon::unix::UnixStream;
+use tokio::net::TcpStream;
 
 use super::AppError;
 use super::inputs::Inputs;

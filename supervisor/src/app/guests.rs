@@ -3,7 +3,6 @@
 //! does not hold up the others.
 
 use std::collections::HashMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
@@ -11,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use nova_daemon::guest::{Accepted, GuestSocket, Listener, Strangers, VsockListener};
 use nova_daemon::pressure::AcceptBackoff;
+use nova_daemon::unix::UnixListener;
 use nova_policy::input::Direction;
-use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -103,7 +102,7 @@ impl Door {
     pub(super) async fn accept_on(self: Arc<Self>, listener: UnixListener, on: CallSocket) {
         let mut trouble = self.workers.pressure().accept_loop();
         loop {
-            let stream = trouble.next("an app", || accept_app(&listener)).await;
+            let stream = trouble.next("an app", || listener.accept_socket()).await;
             // Else a drain could end before the call is counted.
             let accepting = self.endpoint.accepting();
             let (door, on) = (Arc::clone(&self), Some(on.clone()));
@@ -146,11 +145,6 @@ impl Door {
             self.hand_over(stream, None, place).await;
         }
     }
-}
-
-async fn accept_app(listener: &UnixListener) -> io::Result<GuestSocket> {
-    let (stream, _) = listener.accept().await?;
-    stream.into_std()
 }
 
 /// The socket of one VM; removed when dropped.

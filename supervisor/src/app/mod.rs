@@ -1,8 +1,8 @@
 //! Starts everything in the one order that is safe, and stops it in the reverse.
 //!
 //! ```text
-//! route helper -> privileges dropped -> inputs -> audit log -> policy -> slot and operator's socket -> data-plane threads -> control
-//! -> answers to operators
+//! route helper -> privileges dropped -> inputs -> run directory -> sandbox -> audit log -> policy -> slot and operator's socket
+//! -> data-plane threads -> control -> answers to operators
 //! ```
 //! The helper must exist before privileges go, and privileges must go before a thread or a hostile byte comes.
 
@@ -17,6 +17,7 @@ mod migration;
 mod parts;
 mod plane;
 pub mod preflight;
+mod sandbox;
 mod sockets;
 mod stale;
 mod start;
@@ -33,6 +34,7 @@ use nova_daemon::operator::{OperatorSocket, SocketError};
 use nova_daemon::part::{Part, Parts};
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::Ending;
+use nova_daemon::sandbox::{Confinement, SandboxError};
 use nova_daemon::sys;
 use nova_daemon::watchdog::Watchdog;
 use nova_proto::ids::PodUid;
@@ -44,13 +46,14 @@ use self::parts::Stopping;
 use crate::accept::Workers;
 use crate::admin::{self, AdminHandles};
 use crate::audit::{self, AuditSink, Leftovers};
-use crate::bundles::BundleFeed;
+use crate::bundles::{BundleFeed, BundleStore};
 use crate::config::{Config, EndpointSource, RouteConfig};
 use crate::control::client::{Client, Introduction};
 use crate::control::{Control, PolicyView, Services, Timing};
 use crate::identity::{DevCa, IdentityConfig};
 use crate::net::pair::Pair;
 use crate::net::routes::{RouteHelper, Routes, refuse_forwarding};
+use crate::net::run_dir::{RunDir, RunDirError};
 use crate::net::slot::{Slot, SlotError};
 use crate::state::budget::Budget;
 use crate::state::memory;
@@ -64,6 +67,12 @@ pub enum AppError {
     /// Privileges could not be dropped.
     #[error("dropping privileges")]
     Privileges(#[from] privileges::PrivilegeError),
+    /// The sandbox could not be entered.
+    #[error("entering the sandbox")]
+    Sandbox(#[from] SandboxError),
+    /// The run directory.
+    #[error(transparent)]
+    RunDir(#[from] RunDirError),
     /// Mistakes that would keep the supervisor from serving, found before it changed anything.
     #[error("{}", .0.join("\n"))]
     Mistakes(Vec<String>),
@@ -111,6 +120,14 @@ pub fn run(config: Config) -> Result<(), AppError> {
     crate::headers::add_identity(&config.identity_headers);
     let files = privileges::raise_file_limit().map_err(system("raising the limit of open files"))?;
     let budget = Budget::of(files, memory::for_connections());
+    let unconfined = preflight::unconfined(&config);
+    if !unconfined.is_empty() {
+        return Err(AppError::Mistakes(unconfined));
+    }
+    // Handing it to another user takes privileges, and the route helper runs in it. Otherwise a failed start creates nothing.
+    if config.node.run_as.is_some() || matches!(config.routes, RouteConfig::Managed { .. }) {
+        RunDir::open(&config.run_dir, config.node.run_as)?;
+    }
     let routes = Arc::new(routes(&config)?);
     privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)?;
     // Checked after privileges are dropped, as the user who will need the files.
@@ -120,25 +137,38 @@ pub fn run(config: Config) -> Result<(), AppError> {
     let mut certificate = None;
     let dev_ca = || handed_over_ca(&config.identity).inspect(|ca| certificate = Some(ca.certificate_pem()));
     let inputs = Inputs::open(&config, dev_ca).map_err(AppError::Mistakes)?;
+    let pair = Pair { slot: config.node.slot, run_dir: RunDir::open(&config.run_dir, None)? };
+    let confinement = confine(&config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("control")
         .enable_all()
         .build()
         .map_err(system("starting the control runtime"))?;
-    let outcome = runtime.block_on(serve(&config, started, inputs, certificate, budget, routes));
+    let outcome =
+        runtime.block_on(serve(&config, inputs, certificate, Process { started, budget, routes, pair, confinement }));
     runtime.shutdown_background();
     outcome
 }
 
-async fn serve(
-    config: &Config,
+/// The state that is set up before the first thread starts.
+struct Process {
     started: Instant,
-    inputs: Inputs,
-    dev_ca: Option<String>,
     budget: Arc<Budget>,
     routes: Arc<Routes>,
-) -> Result<(), AppError> {
+    pair: Pair,
+    confinement: Confinement,
+}
+
+fn confine(config: &Config) -> Result<Confinement, AppError> {
+    // Done first, so that the sandbox need not allow the system's trust store or creating directories.
+    let _ = crate::tls::web_roots_warning();
+    BundleStore::create(&config.policy.store)?;
+    Ok(sandbox::of(config).enter()?)
+}
+
+async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process: Process) -> Result<(), AppError> {
+    let Process { started, budget, routes, pair, confinement } = process;
     let mut ending = Ending::watch().map_err(system("watching for signals"))?;
     inputs.follow();
     let (presence_news, guests) = mpsc::unbounded_channel();
@@ -148,7 +178,7 @@ async fn serve(
     let feed = open_feed(config, &shared)?;
     // What else an instance must have for itself, before it opens anything that callers or guests would notice.
     let dedicated = config.node.dedicated.as_ref().map(|workload| workload.as_str());
-    let _slot = Slot::take(&config.guests.root, config.guests.host_port, dedicated)?;
+    let _slot = Slot::take(&pair.run_dir, config.guests.host_port, dedicated)?;
     let operator = OperatorSocket::bind(&config.admin_socket)?;
     // The store is ours now: a second supervisor with the same configuration has ended there, and changed nothing.
     if let (IdentityConfig::Dev { bundle_out: Some(path), .. }, Some(certificate)) = (&config.identity, dev_ca) {
@@ -157,16 +187,17 @@ async fn serve(
     // So is the log, and no stream was opened yet.
     let (left, audit) = (Leftovers::of(&config.audit.file), Arc::clone(&shared.audit));
     tokio::task::spawn_blocking(move || left.tell(&audit));
-    let (plane, workers) = start_data_plane(config, &shared)?;
+    let (plane, workers) = start_data_plane(config, &shared, pair.clone())?;
     tokio::spawn(hand_over_lines(Arc::clone(&shared.audit)));
     tokio::spawn(instances::follow_log(Arc::clone(&shared.audit), Arc::clone(&shared.policy)));
     tokio::spawn(clock::tell_jumps());
     tokio::spawn(memory::give_back(Arc::clone(shared.endpoints.budget().memory())));
     let strangers = plane.strangers();
-    let control = start_control(config, &shared, Arc::clone(&routes), plane, guests);
+    let control = start_control(config, &shared, Arc::clone(&routes), plane, pair, guests);
     let stopping = Arc::new(Stopping::default());
     let pressure = Arc::new(workers.pressure().clone());
-    let running: [Arc<dyn Part>; 5] = [Arc::clone(&feed) as _, pressure, strangers, routes, Arc::clone(&stopping) as _];
+    let running: [Arc<dyn Part>; 6] =
+        [Arc::clone(&feed) as _, pressure, strangers, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
     let parts = Parts::new(parts::all(config, &shared, running));
     tokio::spawn(Arc::clone(&parts).follow());
     let handles = operators_view(config, &shared, feed, parts);
@@ -195,7 +226,9 @@ fn system(doing: &'static str) -> impl FnOnce(io::Error) -> AppError {
 
 fn routes(config: &Config) -> Result<Routes, AppError> {
     Ok(match &config.routes {
-        RouteConfig::Managed { subnets } => Routes::Managed(RouteHelper::spawn(config.node.slot, subnets)?),
+        RouteConfig::Managed { subnets } => {
+            Routes::Managed(RouteHelper::spawn(&config.run_dir, config.node.slot, subnets)?)
+        }
         RouteConfig::External => {
             refuse_forwarding()?;
             Routes::External
@@ -244,11 +277,11 @@ fn open_feed(config: &Config, shared: &Shared) -> Result<Arc<BundleFeed>, AppErr
     Ok(feed)
 }
 
-fn start_data_plane(config: &Config, shared: &Shared) -> Result<(plane::Plane, Workers), AppError> {
+fn start_data_plane(config: &Config, shared: &Shared, pair: Pair) -> Result<(plane::Plane, Workers), AppError> {
     let for_threads = shared.clone();
     let workers = Workers::start(config.node.workers, move || DataService::new(for_threads.clone()))
         .map_err(system("starting the data plane"))?;
-    let plane = plane::Plane::new(workers.clone(), shared, config);
+    let plane = plane::Plane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
         plane.listen_vsock().map_err(system("listening on AF_VSOCK"))?;
     }
@@ -270,9 +303,10 @@ fn start_control(
     shared: &Shared,
     routes: Arc<Routes>,
     plane: plane::Plane,
+    pair: Pair,
     guests: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
 ) -> Control {
-    let (timing, pair) = (Timing::default(), Pair { slot: config.node.slot });
+    let timing = Timing::default();
     let (control, service) = Control::new(Services {
         plane: Arc::new(plane),
         identity: Arc::clone(&shared.inputs.identity),
@@ -281,7 +315,7 @@ fn start_control(
         policy: Arc::clone(&shared.policy) as Arc<dyn PolicyView>,
         sockets: Arc::clone(&shared.links.sockets),
         table: Arc::clone(&shared.endpoints),
-        pair,
+        pair: pair.clone(),
         timing,
     });
     tokio::spawn(service);

@@ -57,7 +57,7 @@ pub(super) struct Plane {
 
 impl Plane {
     /// Must be called on the runtime that accepts guests.
-    pub(super) fn new(workers: Workers, shared: &Shared, config: &Config) -> Self {
+    pub(super) fn new(workers: Workers, shared: &Shared, config: &Config, pair: Pair) -> Self {
         Self {
             workers,
             audit: Arc::clone(&shared.audit),
@@ -67,7 +67,7 @@ impl Plane {
             links: shared.links.clone(),
             certificates: Arc::clone(&shared.inputs.certificates),
             host_port: config.guests.host_port,
-            pair: Pair { slot: config.node.slot },
+            pair,
             guests: tokio::runtime::Handle::current(),
             by_cid: Arc::default(),
             open_ports: Mutex::default(),
@@ -91,7 +91,7 @@ impl Plane {
             }
             // Only the broker can give both instances the same socket. Without it, there is none on which such an app could call out.
             Backend::Uds { .. } => match self.links.sockets.broker() {
-                Some(broker) => Ok(Box::new(CallSockets::open(broker.to_owned(), door, self.pair))),
+                Some(broker) => Ok(Box::new(CallSockets::open(broker.to_owned(), door, self.pair.clone()))),
                 None => Ok(Box::new(())),
             },
         }
@@ -179,8 +179,9 @@ impl DataPlane for Plane {
 
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let _context = self.guests.enter();
-        let follow =
-            |store| Task::start(stale::follow(Arc::clone(endpoint), store, Arc::clone(&self.policy), self.pair));
+        let follow = |store| {
+            Task::start(stale::follow(Arc::clone(endpoint), store, Arc::clone(&self.policy), self.pair.clone()))
+        };
         Ok(Box::new((self.acceptor(endpoint)?, self.store.clone().map(follow))))
     }
 

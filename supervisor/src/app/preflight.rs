@@ -5,20 +5,21 @@ use std::fs::FileType;
 use std::path::{Path, PathBuf};
 
 use nova_daemon::audit::takes_lines;
-use nova_daemon::files;
 use nova_daemon::operator::OperatorSocket;
+use nova_daemon::{files, privileges, sandbox};
 use nova_policy::workloads::{Backend, Endpoint, Placement, PortTarget, Table};
 
 use super::inputs::Inputs;
 pub use super::inputs::with_causes;
 use crate::bundles::BundleStore;
-use crate::config::{BundleSource, Config, EndpointSource, KeySource, RouteConfig};
+use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
 use crate::control::file::{FileError, FileSource};
 use crate::control::order::{Row, Update};
 use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
 use crate::net::apps::AppSockets;
 use crate::net::routes::{refuse_forwarding, refuse_initial_namespace};
+use crate::net::run_dir::RunDir;
 
 /// Every mistake, as a sentence with its section and what to do.
 #[must_use]
@@ -48,6 +49,18 @@ pub(super) fn wrong_files(config: &Config) -> Vec<String> {
     }
     note("[admin] socket", OperatorSocket::check(&config.admin_socket).map_err(with_causes));
     all
+}
+
+/// Returns why the start would refuse this user, kernel or run directory. To be called with the privileges of the start.
+#[must_use]
+pub fn unconfined(config: &Config) -> Vec<String> {
+    let uid = privileges::final_uid(config.node.run_as);
+    // Apps learn the uid of the process that connects or writes to their socket.
+    let is_root_to_apps = uid == 0 && config.sockets.is_some() && config.node.mode == Mode::Production;
+    let sockets = "[sockets]: apps would take every client for root\nset [node] uid and gid, and use a broker";
+    let sandbox = sandbox::check(&config.sandbox, uid).err().map(with_causes);
+    let run_dir = RunDir::check(&config.run_dir, config.node.run_as).err().map(with_causes);
+    [sandbox, is_root_to_apps.then(|| sockets.to_owned()), run_dir].into_iter().flatten().collect()
 }
 
 /// Why the start would refuse the network namespace of this process. To be called with the privileges of the start.

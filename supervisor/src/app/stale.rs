@@ -29,7 +29,7 @@ pub(super) async fn follow(
         if is_stale || spec.credentials.is_empty() || !policy.serves_new_calls(&endpoint) {
             word = None;
         } else {
-            word.get_or_insert_with(|| Task::start(pair.hold_credentials(spec.ip).map(drop)));
+            word.get_or_insert_with(|| Task::start(pair.clone().hold_credentials(spec.ip).map(drop)));
         }
         let elsewhere = is_stale && pair.are_credentials_held(spec.ip).await;
         endpoint.credentials_elsewhere.send_if_modified(|was| std::mem::replace(was, elsewhere) != elsewhere);

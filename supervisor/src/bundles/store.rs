@@ -68,12 +68,20 @@ impl BundleStore {
     /// # Errors
     /// When it cannot be used, others could write into it, or another supervisor has it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))?;
+        Self::create(dir)?;
         check_owner(dir)?;
         let lock = take_lock(dir)?;
         let store = Self { dir: dir.to_owned(), _lock: lock };
         store.remove_half_written()?;
         Ok(store)
+    }
+
+    /// Creates the directory with mode 0700 unless it exists.
+    ///
+    /// # Errors
+    /// Those of mkdir(2).
+    pub fn create(dir: &Path) -> Result<(), StoreError> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))
     }
 
     /// Whether [`BundleStore::open`] could use the folder if no other supervisor had it; changes nothing.

@@ -42,6 +42,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
         }
     }
     if let Ok(config) = &loaded {
+        mistakes.extend(preflight::unconfined(config));
         mistakes.extend(preflight::misplaced(config));
         mistakes.extend(as_the_supervisor(config)?);
         mistakes.extend(preflight::unserved(config));

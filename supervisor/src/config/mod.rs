@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv6Net};
-use nova_daemon::config;
+use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
 use nova_proto::ids::WorkloadId;
 
@@ -61,6 +61,10 @@ pub struct Config {
     pub audit: AuditConfig,
     /// The operator's socket.
     pub admin_socket: PathBuf,
+    /// Exceptions to the sandbox.
+    pub sandbox: SandboxConfig,
+    /// The private directory in which the instances of a node coordinate.
+    pub run_dir: PathBuf,
     /// Address ranges that the guard lets pass in a lab. Empty in production.
     pub lab_destinations: Vec<IpNet>,
     /// Certificates that ports of mode `tls` may name.

@@ -1,10 +1,10 @@
 //! What each section may hold. A section's function reads all its keys before it gives up, so that all are reported.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nova_daemon::config::{Document, Section, admin_socket, audit_file, run_as};
+use nova_daemon::config::{Document, Section, admin_socket, audit_file, run_as, sandbox};
 use nova_daemon::report::Report;
 use nova_policy::workloads::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
@@ -16,7 +16,7 @@ use super::{
 use super::{credentials, egress, interception, sockets, tables, value};
 use crate::identity::IdentityConfig;
 
-const SECTIONS: [&str; 18] = [
+const SECTIONS: [&str; 19] = [
     "node",
     "endpoints",
     "policy",
@@ -27,6 +27,7 @@ const SECTIONS: [&str; 18] = [
     "resolver",
     "audit",
     "admin",
+    "sandbox",
     "lab",
     "certificates",
     "tokens",
@@ -67,7 +68,7 @@ pub(super) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
 
 fn config(document: &Document<'_>) -> Option<Config> {
     document.only_sections(&SECTIONS);
-    let (node, setting) = node(document);
+    let (node, run_dir, setting) = node(document);
     let endpoints = endpoints(document);
     let policy = policy(document);
     let (identity, trust) = identity(document, setting);
@@ -77,6 +78,7 @@ fn config(document: &Document<'_>) -> Option<Config> {
     let resolver = resolver(document);
     let audit = audit(document);
     let admin_socket = admin_socket(document);
+    let sandbox = sandbox(document, setting.dev);
     let lab_destinations = lab(document, setting);
     let certificates = tables::certificates(document);
     let tokens = tables::tokens(document, setting.dev);
@@ -84,18 +86,21 @@ fn config(document: &Document<'_>) -> Option<Config> {
     let egress = egress::egress(document);
     let interception = interception::interception(document, setting.dev);
     let identity_headers = identity_headers(document);
+    let (node, guests) = (node?, guests?);
     Some(Config {
-        node: node?,
+        run_dir: run_dir.unwrap_or_else(|| default_run_dir(&node, &guests)),
+        node,
         endpoints: endpoints?,
         policy: policy?,
         identity: identity?,
         trust,
-        guests: guests?,
+        guests,
         sockets,
         routes: routes?,
         resolver,
         audit: audit?,
         admin_socket: admin_socket?,
+        sandbox,
         lab_destinations,
         certificates,
         tokens,
@@ -106,6 +111,12 @@ fn config(document: &Document<'_>) -> Option<Config> {
     })
 }
 
+/// Both instances share `[guests] root`, and no pod uid starts with a dot. A dedicated instance has another user.
+fn default_run_dir(node: &NodeConfig, guests: &GuestConfig) -> PathBuf {
+    let suffix = node.dedicated.as_ref().map(|workload| format!("-{workload}")).unwrap_or_default();
+    guests.root.join(format!(".supervisor{suffix}"))
+}
+
 fn identity_headers(document: &Document<'_>) -> Vec<String> {
     let mut section = document.optional_section("headers");
     let names = section.list("identity", value::header_pattern);
@@ -113,7 +124,7 @@ fn identity_headers(document: &Document<'_>) -> Vec<String> {
     names
 }
 
-fn node(document: &Document<'_>) -> (Option<NodeConfig>, Setting) {
+fn node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, Setting) {
     let mut section = document.section("node");
     let id = section.required("id", value::name, "write the name that this node's bundles are signed for");
     let mode = section.optional("mode", value::mode);
@@ -122,6 +133,7 @@ fn node(document: &Document<'_>) -> (Option<NodeConfig>, Setting) {
     let dedicated = section.optional("dedicated", value::workload);
     let workers = section.optional("workers", value::number(1..=MAX_WORKERS)).and_then(|n| usize::try_from(n).ok());
     let run_as = run_as(&mut section);
+    let run_dir = section.optional_file("run_dir");
     section.finish();
     // An unreadable mode is one mistake. It counts as dev, so that what dev allows is not reported on top.
     let unreadable = mode.is_none() && document.section_has("node", "mode");
@@ -135,7 +147,7 @@ fn node(document: &Document<'_>) -> (Option<NodeConfig>, Setting) {
         workers: workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, Into::into)),
         run_as,
     });
-    (config, setting)
+    (config, run_dir, setting)
 }
 
 fn endpoints(document: &Document<'_>) -> Option<EndpointSource> {

@@ -115,7 +115,7 @@ impl EndpointTask {
                 inputs.question = Some(check::check(plane, endpoint, order).boxed());
             }
             Step::Share(is_served) => {
-                let (pair, ip) = (self.means.pair, self.endpoint.spec().ip);
+                let (pair, ip) = (&self.means.pair, self.endpoint.spec().ip);
                 inputs.other = if is_served { pair.serve(ip) } else { pair.follow(ip) };
                 self.endpoint.is_left.send_replace(false);
             }

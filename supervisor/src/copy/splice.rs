@@ -115,7 +115,7 @@ impl Pipe {
             }
         };
         let held = self.held;
-        let pour = || unix.try_io(Interest::WRITABLE, || pour(&ends.read, unix, held));
+        let pour = || unix.try_write_with(|| pour(&ends.read, unix, held));
         let drained = ready!(poll_io(cx, |cx| unix.poll_write_ready(cx), pour))?;
         if drained == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));

@@ -2,17 +2,16 @@
 //! sockets there does so; another one asks the broker, and gets the connection from it.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nova_daemon::broker::{AskError, ask};
 use nova_daemon::socket_in;
+use nova_daemon::unix::UnixStream;
 use nova_proto::broker::{Question, Refusal, What};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{Reason, SocketFile, socket_path};
-use tokio::net::UnixStream;
 
 use super::waiting::Lines;
 use crate::config::SocketConfig;
@@ -117,9 +116,7 @@ impl AppSockets {
 }
 
 fn registered(socket: OwnedFd) -> Result<UnixStream, Refusal> {
-    let socket = StdUnixStream::from(socket);
-    let registered = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
-    registered.map_err(|error| {
+    UnixStream::new(socket.into()).map_err(|error| {
         tracing::debug!(%error, "the connection to an app cannot be used");
         Refusal::Failed
     })

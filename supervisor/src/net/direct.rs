@@ -4,7 +4,8 @@ use std::io;
 use std::path::Path;
 
 use nova_daemon::peer;
-use tokio::net::{TcpStream, UnixStream};
+use nova_daemon::unix::UnixStream;
+use tokio::net::TcpStream;
 
 use super::guard::{AddressGuard, Purpose};
 

@@ -9,6 +9,7 @@ pub mod pair;
 pub mod ping;
 pub mod resolve;
 pub mod routes;
+pub mod run_dir;
 pub mod slot;
 pub mod stream;
 mod waiting;

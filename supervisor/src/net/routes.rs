@@ -163,21 +163,22 @@ pub struct RouteHelper {
 
 impl RouteHelper {
     /// Starts this program again as helper of instance `slot` for `subnets`. Must run before threads start and before privileges are dropped.
+    /// The helpers of a network namespace exclude each other through locks in `run_dir`.
     ///
     /// # Errors
     /// When the helper refuses the place it is started in, or cannot start.
-    pub fn spawn(slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
-        Self::spawn_program(Path::new("/proc/self/exe"), slot, subnets)
+    pub fn spawn(run_dir: &Path, slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
+        Self::spawn_program(Path::new("/proc/self/exe"), run_dir, slot, subnets)
     }
 
     /// As [`RouteHelper::spawn`], of the supervisor at `program`.
     ///
     /// # Errors
     /// As [`RouteHelper::spawn`].
-    pub fn spawn_program(program: &Path, slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
+    pub fn spawn_program(program: &Path, run_dir: &Path, slot: u8, subnets: &[IpNet]) -> Result<Self, RouteError> {
         let mut command = Command::new(program);
         command.arg(HELPER_COMMAND).arg(slot.to_string()).args(subnets.iter().map(ToString::to_string));
-        command.env_clear().current_dir("/");
+        command.env_clear().current_dir(run_dir);
         let (ours, theirs) = UnixStream::pair().map_err(RouteError::Spawn)?;
         ours.set_read_timeout(Some(ANSWER_DEADLINE)).map_err(RouteError::Spawn)?;
         ours.set_write_timeout(Some(ANSWER_DEADLINE)).map_err(RouteError::Spawn)?;
@@ -335,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_helper_that_dies_at_once_is_reported_and_reaped() {
-        let refused = RouteHelper::spawn_program(Path::new("/bin/false"), 0, &[]);
+        let refused = RouteHelper::spawn_program(Path::new("/bin/false"), Path::new("/"), 0, &[]);
         assert!(matches!(refused, Err(RouteError::HelperGone)));
     }
 }

@@ -20,7 +20,7 @@ use nova_harness::{
     until_within,
 };
 use nova_supervisor::identity::DevCa;
-use nova_uds_csi::broker::{Broker, BrokerSocket, serve};
+use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -70,7 +70,7 @@ impl World {
         let broker = root.path().join("broker.sock");
         let socket = BrokerSocket::bind(&broker, None).expect("bound");
         let runtime = Runtime::new().expect("a runtime");
-        let answering = Arc::new(Broker::new(root.path().to_owned(), vec![0]));
+        let answering = Arc::new(Broker::new(root.path().to_owned(), vec![0], ClientIds::DANGEROUS_ROOT));
         runtime.spawn(async move { serve(&socket, answering).await });
         let sections = format!("[sockets]\nroot = {:?}\nbroker = {broker:?}\n", root.path());
         let hosts = vec![("grpc.test".to_owned(), "NET.80".to_owned())];

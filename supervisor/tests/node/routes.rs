@@ -10,6 +10,10 @@ use nova_supervisor::net::routes::{RouteError, RouteHelper, Routes, check};
 
 const SUBNET: &str = "10.64.3.0/24";
 
+thread_local! {
+    static RUN_DIR: tempfile::TempDir = tempfile::tempdir().expect("a directory");
+}
+
 /// The helper as the supervisor starts it, but from the real program: the test binary has no sub-commands.
 fn spawn_helper(subnets: &str) -> Result<RouteHelper, RouteError> {
     spawn_helper_of(0, subnets)
@@ -18,7 +22,8 @@ fn spawn_helper(subnets: &str) -> Result<RouteHelper, RouteError> {
 /// Starts another one where a busy machine kept the first from saying in time whether it can start.
 fn spawn_helper_of(slot: u8, subnets: &str) -> Result<RouteHelper, RouteError> {
     let subnets: Vec<_> = subnets.split(' ').map(|subnet| subnet.parse().expect("a subnet")).collect();
-    let spawn = || RouteHelper::spawn_program(&nova_harness::supervisor(), slot, &subnets);
+    let spawn =
+        || RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_harness::supervisor(), dir.path(), slot, &subnets));
     let mut helper = spawn();
     until("the helper says whether it can start", || {
         let is_late = matches!(helper, Err(RouteError::NoAnswer));

@@ -14,7 +14,7 @@ use nova_supervisor::net::listen;
 use nova_supervisor::state::endpoint::{Admission, Endpoint, Stage};
 use nova_supervisor::state::port::{OpenPort, PortStage};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -38,7 +38,7 @@ impl Service for Greets {
         self: Rc<Self>,
         _: Admission,
         _: Duration,
-        _: UnixStream,
+        _: nova_daemon::unix::UnixStream,
         _: Option<CallSocket>,
     ) -> impl Future<Output = ()> + 'static {
         std::future::ready(())

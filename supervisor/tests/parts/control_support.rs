@@ -20,6 +20,7 @@ use nova_supervisor::identity::{
 };
 use nova_supervisor::net::pair::Pair;
 use nova_supervisor::net::routes::RouteError;
+use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
 use nova_supervisor::state::endpoint::{Endpoint, EndpointSpec, Stage};
 use nova_supervisor::state::table::EndpointTable;
@@ -233,6 +234,7 @@ pub(crate) struct Node {
     pub(crate) diary: Diary,
     /// SVIDs that somebody asked for.
     pub(crate) asked: Diary,
+    _dir: tempfile::TempDir,
 }
 
 pub(crate) fn fast() -> Timing {
@@ -262,6 +264,7 @@ impl Node {
         let dev = Arc::new(DevSource::new(true, ca).expect("dev mode"));
         let identity = Arc::new(WatchedSource { dev, asked: asked.clone(), issued: Mutex::default() });
         let table = Arc::new(EndpointTable::default());
+        let dir = tempfile::tempdir().expect("a directory");
         let means = Services {
             plane: plane.clone(),
             identity: identity.clone(),
@@ -270,12 +273,12 @@ impl Node {
             policy: policy.clone(),
             sockets: Arc::default(),
             table: Arc::clone(&table),
-            pair: Pair { slot: 0 },
+            pair: Pair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") },
             timing,
         };
         let (control, service) = Control::new(means);
         tokio::spawn(service);
-        Self { control, table, plane, policy, identity, diary, asked }
+        Self { control, table, plane, policy, identity, diary, asked, _dir: dir }
     }
 
     /// Calls novalet at `socket`, which must be served by `novalet_uid`.

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use nova_daemon::bucket::Bucket;
 use nova_daemon::guest::{self, GuestSocket, GuestStream, HelloFailure};
+use nova_daemon::unix::UnixStream;
 use nova_proto::hello::Kind;
 use nova_proto::syscalls::{Answer, Call, HEAD_LEN, Question, READS_LOADERS, parse_head};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split};
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -92,7 +92,7 @@ impl Guest {
 
     async fn greet(self: Arc<Self>, socket: GuestSocket) -> Option<GuestStream> {
         tokio::time::sleep(self.turns.take(QUESTIONS_OF_A_CONNECTION, QUESTIONS_PER_SECOND)).await;
-        let stream = UnixStream::from_std(socket).ok()?;
+        let stream = UnixStream::new(socket).ok()?;
         match guest::receive(stream, self.endpoint.guest.boot_token).await {
             Ok((hello, stream)) if hello.kind == Kind::Syscalls => return Some(stream),
             Ok(_) | Err(HelloFailure::Bad) => self.refuse(reason::BAD_HELLO),
@@ -229,7 +229,8 @@ async fn reply(mut to: WriteHalf<GuestStream>, mut answers: mpsc::Receiver<Answe
             to.write_all(&answer).await?;
             to.flush().await
         };
-        tokio::time::timeout(ANSWER_DEADLINE, answering).await??;
+        // A failed write does not end the connection: a guest that has exited may have left denials in the receive buffer.
+        let _ = tokio::time::timeout(ANSWER_DEADLINE, answering).await?;
     }
     Ok(())
 }

@@ -283,3 +283,17 @@ fn what_cannot_be_put_on_record_is_refused_unless_the_node_says_otherwise() {
     assert!(!ready.status.success() && text(&ready).contains("free space"), "{}", text(&ready));
     assert_eq!(guest.call(EXECVE), EPERM);
 }
+
+#[test]
+fn filters_every_thread() {
+    let world = World::new(Setting::default());
+    nova_harness::kernel::assert_filtered(world.running.id());
+}
+
+#[test]
+fn warns_without_landlock() {
+    nova_harness::kernel::without_landlock(|| {
+        let ready = World::new(Setting::default()).ask("ready", &[]);
+        assert!(text(&ready).contains("Landlock is not available"), "{ready:?}");
+    });
+}

@@ -55,7 +55,7 @@ impl Key {
 
 pub(crate) struct World {
     dir: TempDir,
-    running: Child,
+    pub(crate) running: Child,
     release: Key,
     owner: Key,
     security: Key,

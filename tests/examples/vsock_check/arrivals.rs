@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use nova_daemon::guest::{GuestSocket, GuestStream, HelloFailure, VsockListener, receive};
+use nova_daemon::unix::UnixStream;
 use nova_proto::hello::{Hello, Kind};
 use nova_supervisor::state::table::EndpointTable;
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -91,7 +91,7 @@ impl Arrival {
 async fn identify(cid: u32, socket: GuestSocket, table: Arc<EndpointTable>, sender: mpsc::UnboundedSender<Arrival>) {
     let start = Instant::now();
     let endpoint = table.load().by_cid(cid).map(|endpoint| endpoint.spec());
-    let hello = match (&endpoint, UnixStream::from_std(socket)) {
+    let hello = match (&endpoint, UnixStream::new(socket)) {
         (Some(spec), Ok(stream)) => receive(stream, spec.guest.boot_token).await,
         _ => Err(HelloFailure::Bad),
     };

@@ -325,6 +325,15 @@ fn make_folders(options: &RunOptions) -> anyhow::Result<fs::File> {
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
     make(&options.guest_root, if has_strangers { 0o751 } else { 0o750 }, options.supervisor_gid)?;
+    if let [uid] = options.supervisor_uid[..]
+        && nix::unistd::geteuid().is_root()
+    {
+        // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
+        let path = options.guest_root.join(".supervisor");
+        if !path.exists() {
+            folders::make(&path, 0o700, Some(uid), None).with_context(|| format!("cannot make {}", path.display()))?;
+        }
+    }
     let pods = run.join("pods");
     if !options.children.keep {
         // What an agent that was killed left behind.

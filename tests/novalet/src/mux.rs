@@ -13,10 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::link;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::Semaphore;
 
 use crate::sockets::{self, SocketError};
@@ -76,7 +75,7 @@ where
     H: Future<Output = ()> + Send + 'static,
 {
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok(stream) = listener.accept().await else {
             // Out of descriptors: give the open connections time to end.
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
@@ -122,15 +121,15 @@ async fn read_connect(stream: &mut UnixStream) -> Option<u32> {
 
 /// Copies until either side ends; then both ends are closed, whatever the other direction still had to say.
 async fn copy(left: UnixStream, right: UnixStream) {
-    let (left_read, left_write) = left.into_split();
-    let (right_read, right_write) = right.into_split();
+    let (left_read, left_write) = split(left);
+    let (right_read, right_write) = split(right);
     tokio::select! {
         () = one_way(left_read, right_write) => {}
         () = one_way(right_read, left_write) => {}
     }
 }
 
-async fn one_way(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+async fn one_way(mut from: ReadHalf<UnixStream>, mut to: WriteHalf<UnixStream>) {
     let mut buffer = vec![0; BUFFER];
     while let Ok(count) = from.read(&mut buffer).await {
         let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else { return };

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::net::{UnixListener, UnixStream};
+use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 /// Pause when accepting fails, which is when descriptors run out.
@@ -81,10 +81,10 @@ pub async fn serve<T: Future<Output = ()> + Send + 'static>(
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
-            Ok((stream, _)) if peer_is_one_of(&stream, &uids) => {
+            Ok(stream) if peer_is_one_of(&stream, &uids) => {
                 connections.spawn(connection(stream));
             }
-            Ok((stream, _)) => {
+            Ok(stream) => {
                 let uid = stream.peer_cred().map(|peer| peer.uid()).ok();
                 tracing::warn!(?uid, "refused a supervisor: {remedy}");
             }
@@ -216,12 +216,12 @@ mod tests {
         let (open, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let (news, mut accepted) = mpsc::unbounded_channel();
         let seen = Arc::clone(&most);
-        let connection = move |stream: UnixStream| {
+        let connection = move |mut stream: UnixStream| {
             seen.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             news.send(()).expect("the test looks");
             let open = Arc::clone(&open);
             async move {
-                let _ended = stream.readable().await;
+                let _ended = tokio::io::AsyncReadExt::read_u8(&mut stream).await;
                 open.fetch_sub(1, Ordering::SeqCst);
             }
         };
@@ -240,7 +240,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_with_another_uid_is_not_one_of_ours() {
-        let (left, _right) = UnixStream::pair().expect("a pair");
+        let folder = folder(0o750);
+        let _listener = listen(&folder.path().join("s"), 0o600, None).expect("listens");
+        let left = UnixStream::connect(folder.path().join("s")).await.expect("connects");
         let own = nix::unistd::geteuid().as_raw();
         assert!(peer_is_one_of(&left, &[own]));
         assert!(!peer_is_one_of(&left, &[own + 1]));

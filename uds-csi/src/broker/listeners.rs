@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nova_daemon::socket_in;
+use nova_daemon::sys::Socket;
 use nova_proto::broker::Refusal;
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
@@ -29,7 +30,7 @@ pub(super) struct Listeners {
 
 #[derive(Debug)]
 struct Listener {
-    socket: OwnedFd,
+    socket: Socket,
     inode: Inode,
     wanted: Instant,
 }
@@ -42,7 +43,7 @@ impl Listeners {
         if let Some(listener) = all.get_mut(&key).filter(|kept| place::at(folder, file) == Some(kept.inode)) {
             listener.wanted = Instant::now();
             self.given().insert(listener.inode, (pod.clone(), listener.wanted));
-            return listener.socket.try_clone().map_err(|_| Refusal::Failed);
+            return listener.socket.as_fd().try_clone_to_owned().map_err(|_| Refusal::Failed);
         }
         if !all.contains_key(&key) && all.keys().filter(|(of, _)| of == pod).count() >= MOST_OF_A_POD {
             return Err(Refusal::Forbidden);
@@ -51,7 +52,7 @@ impl Listeners {
         let given = socket.try_clone().map_err(|_| Refusal::Failed);
         let wanted = Instant::now();
         self.given().insert(inode, (pod.clone(), wanted));
-        all.insert(key, Listener { socket, inode, wanted });
+        all.insert(key, Listener { socket: socket.into(), inode, wanted });
         given
     }
 

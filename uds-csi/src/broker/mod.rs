@@ -13,6 +13,7 @@
 //! few seconds; then the new broker binds anew in place of the old socket, everybody who asks gets the new one, and what still waits in the
 //! queue of the old one is served by who holds it.
 
+mod client_ids;
 mod listeners;
 mod options;
 mod place;
@@ -26,6 +27,7 @@ use nova_daemon::socket_in;
 use nova_proto::broker::{Question, Refusal, What};
 use nova_proto::ids::PodUid;
 
+pub use self::client_ids::ClientIds;
 use self::listeners::Listeners;
 pub use self::options::BrokerOptions;
 pub use self::serve::serve;
@@ -36,14 +38,16 @@ pub use self::socket::BrokerSocket;
 pub struct Broker {
     root: PathBuf,
     supervisors: Vec<u32>,
+    client: ClientIds,
     listeners: Listeners,
 }
 
 impl Broker {
     /// For the pods' folders below `root`. Processes of the users `supervisors` may ask, and nobody else.
+    /// Apps see its connections as coming from `client`.
     #[must_use]
-    pub fn new(root: PathBuf, supervisors: Vec<u32>) -> Self {
-        Self { root, supervisors, listeners: Listeners::default() }
+    pub fn new(root: PathBuf, supervisors: Vec<u32>, client: ClientIds) -> Self {
+        Self { root, supervisors, client, listeners: Listeners::default() }
     }
 
     /// Opens what the question asks for. It never waits.
@@ -67,7 +71,10 @@ impl Broker {
                 if self.listeners.has_made(pod, found.as_fd()) {
                     return Err(Refusal::NotASocket);
                 }
-                socket_in::connect_to(found.as_fd())
+                self.client.run(|| socket_in::connect_to(found.as_fd())).unwrap_or_else(|error| {
+                    tracing::warn!(%error, "failed to switch to --client-uid and --client-gid");
+                    Err(Refusal::Failed)
+                })
             }
             What::Listen => self.listeners.give(folder.as_fd(), pod, file),
         }

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::client_ids::RESERVED_ID;
+
 /// Whom to open sockets for.
 #[derive(Debug, Clone, Args)]
 pub struct BrokerOptions {
@@ -16,4 +18,10 @@ pub struct BrokerOptions {
     /// Group of the node's supervisors, which may connect; none: only root may
     #[arg(long, value_name = "GID", requires = "broker_socket")]
     pub supervisor_gid: Option<u32>,
+    /// User that apps see as the peer of every client; no account may have it
+    #[arg(long, value_name = "UID", requires = "broker_socket", default_value_t = RESERVED_ID)]
+    pub client_uid: u32,
+    /// Group that apps see as the peer of every client; no account may be in it
+    #[arg(long, value_name = "GID", requires = "broker_socket", default_value_t = RESERVED_ID)]
+    pub client_gid: u32,
 }

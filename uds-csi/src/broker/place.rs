@@ -5,10 +5,10 @@
 //!
 //! It also gets a mark there. The app can give it another name, but not take the mark away, and the next broker reads it too.
 
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use nova_daemon::sys::refuse_descriptors;
+use nova_daemon::sys::unix_socket;
 use nova_proto::broker::Refusal;
 use nova_proto::uds::SocketFile;
 use rustix::fs::{
@@ -16,7 +16,7 @@ use rustix::fs::{
     openat2, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, socket_with};
+use rustix::net::{SocketAddrUnix, SocketType, bind};
 
 /// Deep enough that the callers of a busy app wait here while a supervisor is replaced by another.
 const BACKLOG: i32 = 4096;
@@ -92,10 +92,7 @@ fn enter(folder: BorrowedFd<'_>, own: &str) -> rustix::io::Result<OwnedFd> {
 
 fn make(own: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
     // Whether a socket blocks is the same for all that hold it: nobody may wait in accept(2) for a caller that another one took.
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    // Those of the app would be closed by the supervisor.
-    refuse_descriptors(socket.as_fd());
+    let socket = unix_socket(SocketType::STREAM)?;
     let path = format!("/proc/self/fd/{}/{EARLY}", own.as_raw_fd());
     bind(&socket, &SocketAddrUnix::new(&path)?)?;
     match lsetxattr(&path, MARK, &[], XattrFlags::empty()) {

@@ -7,14 +7,17 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::peer;
 use nova_daemon::pressure::Pressure;
-use nova_daemon::{peer, sys};
+use nova_daemon::sys::Socket;
+use nova_daemon::unix::UnixListener;
 use nova_proto::broker::{MAX_QUESTION, Question, Refusal, encode_answer};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recv, sendmsg};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{interval, timeout};
@@ -33,13 +36,13 @@ const TIDY: Duration = Duration::from_secs(5);
 /// # Errors
 /// When the socket cannot be used on this runtime.
 pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()> {
-    let listener = sys::register(socket.socket.try_clone()?)?;
+    let listener = UnixListener::new(socket.socket.as_fd().try_clone_to_owned()?.into())?;
     let mut trouble = Pressure::default().accept_loop();
     let mut places = Places::default();
     let mut tidy = interval(TIDY);
     loop {
         tokio::select! {
-            caller = trouble.next("supervisors", || accept(&listener)) => {
+            caller = trouble.next("supervisors", || listener.accept_socket()) => {
                 let broker = Arc::clone(&broker);
                 places.take(async move {
                     // One that hangs up, or says nothing, needs no answer.
@@ -49,15 +52,6 @@ pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()>
                 yield_now().await;
             }
             _ = tidy.tick() => broker.tidy(),
-        }
-    }
-}
-
-async fn accept(listener: &AsyncFd<OwnedFd>) -> io::Result<OwnedFd> {
-    loop {
-        let mut ready = listener.readable().await?;
-        if let Ok(accepted) = ready.try_io(|listener| sys::accept_nonblocking(listener.get_ref())) {
-            return accepted;
         }
     }
 }
@@ -82,9 +76,9 @@ impl Places {
     }
 }
 
-async fn converse(broker: &Broker, caller: OwnedFd) -> io::Result<()> {
+async fn converse(broker: &Broker, caller: Socket) -> io::Result<()> {
     let uid = peer::uid(&caller)?;
-    let caller = sys::register(caller)?;
+    let caller = caller.register()?;
     let question = receive(&caller).await?;
     let answer = if broker.may_ask(uid) {
         Question::decode(&question).map_err(|_| Refusal::Forbidden).and_then(|question| broker.answer(&question))
@@ -92,28 +86,19 @@ async fn converse(broker: &Broker, caller: OwnedFd) -> io::Result<()> {
         tracing::debug!(uid, "somebody asks who is no supervisor");
         Err(Refusal::Forbidden)
     };
-    reply(caller.get_ref(), &answer)
+    // Our copy may be the last one, if the supervisor has given up.
+    reply(caller.get_ref(), &answer.map(Socket::from))
 }
 
-async fn receive(caller: &AsyncFd<OwnedFd>) -> io::Result<Vec<u8>> {
-    loop {
-        let mut ready = caller.readable().await?;
-        let received = ready.try_io(|caller| {
-            // One byte more than a question may have, so that a longer one is seen. Descriptors cannot come along.
-            let mut question = vec![0; MAX_QUESTION + 1];
-            let (_, length) = recv(caller.get_ref(), question.as_mut_slice(), RecvFlags::empty())?;
-            question.truncate(length);
-            Ok(question)
-        });
-        match received {
-            Ok(Ok(question)) if question.is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(received) => return received,
-            Err(_) => {}
-        }
-    }
+async fn receive(caller: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
+    // One byte more than a question may have, so that a longer one is seen.
+    let mut question = vec![0; MAX_QUESTION + 1];
+    let length = caller.async_io(Interest::READABLE, |caller| caller.recv(&mut question)).await?;
+    question.truncate(length);
+    if question.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(question) }
 }
 
-fn reply(caller: &OwnedFd, answer: &Result<OwnedFd, Refusal>) -> io::Result<()> {
+fn reply(caller: &Socket, answer: &Result<Socket, Refusal>) -> io::Result<()> {
     let message = encode_answer(answer.as_ref().err().map_or(Ok(()), |refusal| Err(*refusal)));
     let given: Vec<_> = answer.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

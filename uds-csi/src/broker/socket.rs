@@ -2,12 +2,12 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
-use nova_daemon::sys::refuse_descriptors;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with};
+use nova_daemon::sys::{Socket, unix_socket};
+use rustix::net::{SocketAddrUnix, SocketType, bind, listen};
 
 /// Questions that wait to be taken up. A supervisor that finds the queue full tries again.
 const BACKLOG: i32 = 1024;
@@ -15,7 +15,7 @@ const BACKLOG: i32 = 1024;
 /// The bound socket. Dropping it removes the path, if what is there is still ours.
 #[derive(Debug)]
 pub struct BrokerSocket {
-    pub(super) socket: OwnedFd,
+    pub(super) socket: Socket,
     path: PathBuf,
     inode: (u64, u64),
 }
@@ -40,14 +40,12 @@ impl BrokerSocket {
             let _ = fs::remove_file(&early);
             io::Error::new(error.kind(), format!("cannot listen on {}: {error}", path.display()))
         })?;
-        Ok(Self { socket, path: path.to_owned(), inode })
+        Ok(Self { socket: socket.into(), path: path.to_owned(), inode })
     }
 }
 
 fn place(early: &Path, path: &Path, group: Option<u32>) -> io::Result<(OwnedFd, (u64, u64))> {
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-    refuse_descriptors(socket.as_fd());
+    let socket = unix_socket(SocketType::SEQPACKET)?;
     bind(&socket, &SocketAddrUnix::new(early)?)?;
     lchown(early, None, group)?;
     fs::set_permissions(early, Permissions::from_mode(0o660))?;

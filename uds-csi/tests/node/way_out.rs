@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use nova_proto::broker::{Question, Refusal, What};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{CALL_SOCKET, SocketFile};
-use nova_uds_csi::broker::Broker;
+use nova_uds_csi::broker::{Broker, ClientIds};
 use nova_uds_csi::carrier::Carrier;
 
 use super::fixture::Node;
@@ -17,7 +17,7 @@ fn an_app_is_never_called_on_its_way_out_however_full_its_folder_and_whoever_mad
     let carrier = Carrier { root: node.path("pods"), size: 1 << 20, inodes: 16 };
     let pod = PodUid::new("pod-a").expect("a uid");
     let folder = carrier.make(&pod, 7).expect("made");
-    let broker = || Broker::new(carrier.root.clone(), Vec::new());
+    let broker = || Broker::new(carrier.root.clone(), Vec::new(), ClientIds::DANGEROUS_ROOT);
     let ask = |broker: &Broker, what, file| {
         broker.answer(&Question { what, pod: pod.clone(), file: SocketFile::new(file).expect("a name") })
     };

@@ -6,17 +6,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram, UnixStream as StdUnixStream};
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
+use nova_daemon::config::SandboxConfig;
 use nova_daemon::privileges::{self, CapabilitySet};
+use nova_daemon::sandbox::Sandbox;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -30,6 +33,7 @@ use tokio::time::{Instant, sleep};
 use super::namespace::{Evidence, refuse_forwarding};
 use super::wire::{LEN, NO_IP, Op, Reply, Request, Status};
 use crate::net::listen::MIGRATE;
+use crate::net::run_dir::{open_lock, try_lock};
 
 /// `lo` is the first interface of every network namespace.
 const LOOPBACK: u32 = 1;
@@ -42,15 +46,18 @@ const SLOTS: [u8; 2] = [0, 1];
 /// How long the helper before this one may take to remove its routes.
 const PREDECESSOR_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Runs the helper of instance `slot` until its standard input closes.
+/// Runs the helper of instance `slot` until its standard input closes. Its working directory is the run directory.
 #[must_use]
 pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
     // Looked at first: without ptrace rights pid 1 cannot be seen.
     let evidence = Evidence::gather();
-    let done = match privileges::drop(CapabilitySet::NET_ADMIN, None) {
-        Ok(()) => serve(slot, subnets, evidence),
-        Err(error) => Err(io::Error::other(error)),
-    };
+    // Opened first as well: without its capabilities, root cannot enter the run directory.
+    let locks =
+        SLOTS.iter().map(|slot| open_lock(Path::new(&format!("routes-{slot}.lock")))).collect::<io::Result<_>>();
+    let done = locks.and_then(|locks| {
+        privileges::drop(CapabilitySet::NET_ADMIN, None).map_err(io::Error::other)?;
+        serve(slot, subnets, evidence, locks)
+    });
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -60,7 +67,7 @@ pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
     }
 }
 
-fn serve(slot: u8, subnets: Vec<IpNet>, evidence: Evidence) -> io::Result<()> {
+fn serve(slot: u8, subnets: Vec<IpNet>, evidence: Evidence, locks: Vec<File>) -> io::Result<()> {
     let channel = StdUnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     channel.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -70,8 +77,11 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: Evidence) -> io::Result<()> {
         let mut channel = UnixStream::from_std(channel)?;
         let (connection, netlink, _) = rtnetlink::new_connection()?;
         let _connection = tokio::spawn(connection);
-        let mut routes = OwnRoutes { netlink, slot, subnets, added: BTreeSet::new(), lock: None };
+        let mut routes = OwnRoutes { netlink, slot, subnets, added: BTreeSet::new(), locks };
         let start = routes.start(evidence).await;
+        // From here on it needs only its open sockets. The supervisor decides whether root or a missing Landlock is acceptable.
+        let config = SandboxConfig { allow_root: true, allow_no_landlock: true, read: Vec::new() };
+        Sandbox::new(&config).enter().map_err(io::Error::other)?;
         let refused = start.status != Status::Ok;
         channel.write_all(&start.encode()).await?;
         if refused {
@@ -112,8 +122,8 @@ struct OwnRoutes {
     slot: u8,
     subnets: Vec<IpNet>,
     added: BTreeSet<IpAddr>,
-    /// Held while this helper lives: no other one of its slot starts in this network namespace.
-    lock: Option<UnixDatagram>,
+    /// One lock file per slot. Ours is locked while this helper lives, so no other one of its slot starts.
+    locks: Vec<File>,
 }
 
 impl OwnRoutes {
@@ -130,9 +140,9 @@ impl OwnRoutes {
             Ok(None) => {}
             Err(error) => return kernel_reply(NO_IP, &error),
         }
-        self.lock = lock(self.slot).await;
-        if self.lock.is_none() {
-            return Reply::new(Status::SlotInUse, NO_IP);
+        match self.locks.get(usize::from(self.slot)) {
+            Some(file) if lock(file).await => {}
+            _ => return Reply::new(Status::SlotInUse, NO_IP),
         }
         if let Err(error) = self.prepare().await {
             return kernel_reply(NO_IP, &error);
@@ -160,14 +170,17 @@ impl OwnRoutes {
         if let Err(error) = std::fs::write(MIGRATE, "1") {
             say(format_args!("{MIGRATE} cannot be set ({error}); a drain may reset connections"));
         }
-        for slot in SLOTS {
-            let free = if slot == self.slot { None } else { try_lock(slot) };
-            if slot != self.slot && free.is_none() {
+        for (slot, lock) in SLOTS.into_iter().zip(&self.locks) {
+            if !try_lock(lock).unwrap_or(false) {
                 continue;
             }
             for ip in self.leftovers(slot).await? {
                 say(format_args!("removing the route of {ip}, left by a helper that was killed"));
                 self.netlink.route().del(message(slot, ip)).execute().await?;
+            }
+            if slot != self.slot {
+                // Cannot fail on a file that we have just locked.
+                let _ = lock.unlock();
             }
         }
         Ok(())
@@ -264,22 +277,17 @@ fn metric(slot: u8) -> u32 {
     u32::from(slot) + 1
 }
 
-/// Binds a name that only one process of a network namespace can have. After a restart the helper before this one may
-/// still hold it while it removes its routes. `None`: the name stays taken.
-async fn lock(slot: u8) -> Option<UnixDatagram> {
+/// Locks `file`, and returns false if it stays locked. After a restart the helper before this one may still hold it while it
+/// removes its routes.
+async fn lock(file: &File) -> bool {
     let deadline = Instant::now() + PREDECESSOR_DEADLINE;
     loop {
-        let lock = try_lock(slot);
-        if lock.is_some() || Instant::now() > deadline {
-            return lock;
+        let is_locked = try_lock(file).unwrap_or(false);
+        if is_locked || Instant::now() > deadline {
+            return is_locked;
         }
         sleep(Duration::from_millis(10)).await;
     }
-}
-
-fn try_lock(slot: u8) -> Option<UnixDatagram> {
-    let name = SocketAddr::from_abstract_name(format!("nova-supervisor/routes/{slot}")).ok()?;
-    UnixDatagram::bind_addr(&name).ok()
 }
 
 fn destination(route: &RouteMessage) -> Option<IpAddr> {

@@ -23,8 +23,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use nova_daemon::unix::{UnixListener, UnixStream};
 use nova_proto::delegated_identity::delegated_identity_server::DelegatedIdentityServer;
-use tokio::net::{UnixListener, UnixStream};
 use tonic::body::Body;
 use tonic::codegen::Service;
 

@@ -1,5 +1,7 @@
 //! Tests of the emulated muxer: what it loses is as important as what it carries.
 
+use tokio::net::{UnixListener, UnixStream};
+
 use super::*;
 
 struct Setup {

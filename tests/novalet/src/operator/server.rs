@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ const LOOK: Duration = Duration::from_millis(20);
 /// Accepts operators until it is dropped.
 pub async fn serve(listener: UnixListener, agent: Arc<Agent>) {
     loop {
-        if let Ok((stream, _)) = listener.accept().await {
+        if let Ok(stream) = listener.accept().await {
             let agent = Arc::clone(&agent);
             tokio::spawn(async move { talk(stream, &agent).await });
         } else {
@@ -32,7 +32,7 @@ pub async fn serve(listener: UnixListener, agent: Arc<Agent>) {
 }
 
 async fn talk(stream: UnixStream, agent: &Agent) {
-    let (read, mut write) = stream.into_split();
+    let (read, mut write) = tokio::io::split(stream);
     let mut read = BufReader::new(tokio::io::AsyncReadExt::take(read, LINE_MAX as u64));
     let mut line = String::new();
     while read.read_line(&mut line).await.is_ok_and(|count| count > 0) {

@@ -38,8 +38,12 @@ pub(super) fn of_instance(template: &str, facts: &Facts<'_>) -> Result<String, S
     let socket = || text(&facts.instance.socket);
     let own = |name: &str| text(&facts.own.join(name));
 
-    let mut node: Vec<(&str, Value)> =
-        vec![("dedicated", workload.into()), ("instance", workload.into()), ("slot", 0.into())];
+    let mut node: Vec<(&str, Value)> = vec![
+        ("dedicated", workload.into()),
+        ("instance", workload.into()),
+        ("slot", 0.into()),
+        ("run_dir", own("run")),
+    ];
     if let Some((uid, gid)) = facts.runs_as {
         node.extend([("uid", uid.into()), ("gid", gid.into())]);
     }
@@ -60,6 +64,13 @@ pub(super) fn of_instance(template: &str, facts: &Facts<'_>) -> Result<String, S
     let Ports { host, guest } = facts.ports;
     let guests = vec![("root", text(facts.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
     set(&mut table, "guests", guests)?;
+    let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
+    if has_managed_routes && facts.address.is_none() {
+        // Instances with different run directories would take each other's routes for leftovers.
+        return Err(
+            "managed routes need a network of the instance's own: write [routes] mode = \"external\"".to_owned()
+        );
+    }
     if let Some(address) = facts.address {
         // The template may have that of the shared one.
         set(&mut table, "resolver", vec![("bind", address.to_string().into())])?;
@@ -125,7 +136,7 @@ bind = \"10.64.99.2\"
     fn an_instance_has_what_the_template_says_and_nothing_that_another_one_has() {
         let table = made(TEMPLATE).expect("a configuration");
         let expected: Table = "
-node = {id = \"node-1\", dedicated = \"service-a\", instance = \"service-a\", slot = 0, uid = 1002, gid = 1002}
+node = {id = \"node-1\", dedicated = \"service-a\", instance = \"service-a\", slot = 0, run_dir = \"/run/own/service-a/own/run\", uid = 1002, gid = 1002}
 endpoints = {control = \"/run/own/service-a/agent.sock\", novalet_uid = AGENT}
 policy = {bundle = \"/etc/nova/service-a.tar.gz\", keys = \"/etc/nova/keys.json\", store = \"/run/own/service-a/own/store\"}
 identity = {source = \"spire\", trust_domain = \"prod.example\", socket = \"/run/own/service-a/agent.sock\", agent_uid = AGENT}

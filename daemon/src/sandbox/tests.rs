@@ -1,0 +1,163 @@
+//! Landlock and seccomp apply per thread, so each test confines a thread of its own.
+
+use std::net::ToSocketAddrs;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
+
+use nix::errno::Errno;
+use nix::sys::signal::kill;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use nix::unistd::{execv, getppid};
+
+use super::*;
+
+fn sandbox() -> Sandbox {
+    Sandbox::new(&SandboxConfig::default())
+}
+
+/// Confines a thread, runs `change` outside it, and then runs `work` inside.
+fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(Confinement) -> T + Send) -> T {
+    let ((entered, has_entered), (changed, has_changed)) = (mpsc::channel(), mpsc::channel());
+    thread::scope(|scope| {
+        let inside = scope.spawn(move || {
+            let confinement = sandbox.confine_thread().expect("confined");
+            entered.send(()).expect("the test waits");
+            has_changed.recv().expect("the change is made");
+            work(confinement)
+        });
+        let changed = changed;
+        has_entered.recv().expect("confined");
+        change();
+        changed.send(()).expect("the thread waits");
+        inside.join().expect("passes")
+    })
+}
+
+fn put(file: &Path, text: &str) {
+    fs::create_dir_all(parent(file)).expect("created");
+    fs::write(file.with_extension("new"), text).expect("written");
+    fs::rename(file.with_extension("new"), file).expect("renamed");
+}
+
+fn relink(link: &Path, target: &str) {
+    symlink(target, link.with_file_name("next")).expect("linked");
+    fs::rename(link.with_file_name("next"), link).expect("renamed");
+}
+
+fn is_refused<T>(result: io::Result<T>) -> bool {
+    result.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+}
+
+#[test]
+fn denies_exec_ptrace_and_signals() {
+    let attempts = |_| {
+        // If this succeeded, the test process would exit with a failure.
+        assert_eq!(execv(c"/bin/false", &[c"false"]), Err(Errno::ENOSYS));
+        assert!(Command::new("/bin/true").status().is_err());
+        // Without the filter this is ESRCH, because the parent is not our tracee.
+        assert_eq!(nix::sys::ptrace::cont(getppid(), None), Err(Errno::ENOSYS));
+        assert_eq!(kill(getppid(), None), Err(Errno::ENOSYS));
+        assert_eq!(socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).err(), Some(Errno::ENOSYS));
+        assert_eq!(nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS), Err(Errno::ENOSYS));
+    };
+    confined(sandbox(), || (), |confinement| thread::spawn(move || attempts(confinement)).join().expect("denied"));
+}
+
+#[test]
+#[ignore = "kernel: needs Landlock"]
+fn denies_unrelated_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [keys, log, other] = ["etc/keys", "log/audit", "other/secret"].map(|name| dir.path().join(name));
+    for file in [&keys, &log, &other] {
+        put(file, "text");
+    }
+    let mut sandbox = sandbox();
+    sandbox.read(&keys);
+    sandbox.log(&log);
+    sandbox.resolve("[::1]");
+    let attempts = |_| {
+        assert_eq!(fs::read(&keys).expect("readable"), b"text");
+        assert!(is_refused(fs::read(&other)) && is_refused(fs::read("/etc/passwd")));
+        assert!(is_refused(fs::write(&keys, "forged")));
+        assert!(is_refused(fs::remove_file(&log)));
+    };
+    confined(sandbox, || (), attempts);
+}
+
+#[test]
+fn follows_replaced_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let at = |name: &str| dir.path().join(name);
+    let publish = |version: &str| {
+        put(&at("plain/key"), version);
+        put(&at(&format!("secret/..{version}/key")), version);
+        relink(&at("secret/..data"), &format!("..{version}"));
+        put(&at(&format!("app/releases/{version}/key")), version);
+        relink(&at("app/current"), &format!("releases/{version}"));
+        put(&at(&format!("archive/key{version}")), version);
+        relink(&at("live/key"), &format!("../archive/key{version}"));
+    };
+    for name in ["live", "late"] {
+        fs::create_dir(at(name)).expect("created");
+    }
+    publish("1");
+    symlink("..data/key", at("secret/key")).expect("linked");
+    let files = ["plain/key", "secret/key", "app/current/key", "live/key", "late/new/key"].map(at);
+    for (index, file) in files.iter().enumerate() {
+        let mut sandbox = sandbox();
+        sandbox.read(file);
+        let version = format!("v{index}");
+        let change = || {
+            publish(&version);
+            if file.starts_with(at("late")) {
+                put(file, &version);
+            }
+        };
+        assert_eq!(confined(sandbox, change, |_| fs::read_to_string(file).ok()), Some(version.clone()), "{file:?}");
+    }
+}
+
+#[test]
+#[ignore = "kernel: needs Landlock"]
+fn warns_about_a_path_that_left_the_sandbox() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("etc/keys");
+    put(&file, "old");
+    let mut sandbox = sandbox();
+    sandbox.read(&file);
+    let change = || {
+        put(&dir.path().join("other/keys"), "new");
+        relink(&file, "../other/keys");
+    };
+    let warnings = confined(sandbox, change, |confinement| confinement.warnings(SystemTime::now()));
+    assert!(matches!(&warnings[..], [warning] if warning.contains("etc/keys now leads outside")), "{warnings:?}");
+}
+
+#[test]
+fn resolves_names_and_unwinds() {
+    let mut sandbox = sandbox();
+    sandbox.resolve("localhost");
+    let work = |_| {
+        assert!("localhost:80".to_socket_addrs().expect("resolved").all(|address| address.ip().is_loopback()));
+        assert!(std::panic::catch_unwind(|| panic!("expected")).is_err());
+    };
+    confined(sandbox, || (), work);
+}
+
+#[test]
+fn allowlist_has_no_unknown_names() {
+    for name in filter::ALLOWED.iter().flat_map(|group| group.split(' ')) {
+        let is_known =
+            name.parse::<syscalls::x86_64::Sysno>().is_ok() || name.parse::<syscalls::aarch64::Sysno>().is_ok();
+        assert!(is_known, "{name:?}");
+    }
+}
+
+#[test]
+fn refuses_root_unless_allowed() {
+    let config = |allow_root| SandboxConfig { allow_root, allow_no_landlock: true, read: Vec::new() };
+    assert!(matches!(check(&config(false), 0), Err(SandboxError::Root)));
+    assert!(check(&config(false), 990).is_ok() && check(&config(true), 0).is_ok());
+}

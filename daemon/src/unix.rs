@@ -1,0 +1,203 @@
+//! Tokio's Unix stream and listener, with the protection of [`Socket`] against descriptors that a peer passes.
+//!
+//! Daemons use these for every Unix socket, accepted or dialled.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use rustix::net::{Shutdown, SocketAddrUnix, SocketType};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::unix::UCred;
+
+use crate::sys::{self, Socket};
+
+/// The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: i32 = 4096;
+/// The largest read from an exposed socket, whose buffer has to be initialised first.
+const MAX_PEEK: usize = 64 * 1024;
+
+/// Creates a listening stream socket at `path`. Does not need a runtime.
+///
+/// # Errors
+/// Those of bind(2) and listen(2).
+pub fn listen(path: &Path) -> io::Result<Socket> {
+    let socket = sys::unix_socket(SocketType::STREAM)?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// A listening Unix socket.
+#[derive(Debug)]
+pub struct UnixListener(AsyncFd<Socket>);
+
+impl UnixListener {
+    /// Listens at `path`.
+    ///
+    /// # Errors
+    /// Those of [`listen`] and [`UnixListener::new`].
+    pub fn bind(path: impl AsRef<Path>) -> io::Result<Self> {
+        Self::new(listen(path.as_ref())?)
+    }
+
+    /// Registers a non-blocking listening socket with the current runtime.
+    ///
+    /// # Errors
+    /// Those of epoll_ctl(2).
+    pub fn new(socket: Socket) -> io::Result<Self> {
+        socket.register().map(Self)
+    }
+
+    /// Accepts a connection for the current runtime.
+    ///
+    /// # Errors
+    /// Those of accept(2) and epoll_ctl(2).
+    pub async fn accept(&self) -> io::Result<UnixStream> {
+        UnixStream::new(self.accept_socket().await?)
+    }
+
+    /// Accepts a connection without registering it, so that it can move to another runtime.
+    ///
+    /// # Errors
+    /// Those of accept(2).
+    pub async fn accept_socket(&self) -> io::Result<Socket> {
+        poll_fn(|cx| self.poll_accept(cx)).await
+    }
+
+    /// Polls for [`UnixListener::accept_socket`]. Only the most recent caller is woken.
+    pub fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Socket>> {
+        loop {
+            let mut ready = ready!(self.0.poll_read_ready(cx))?;
+            if let Ok(accepted) = ready.try_io(|listener| sys::accept_nonblocking(listener.get_ref())) {
+                return Poll::Ready(accepted.map(Socket::from));
+            }
+        }
+    }
+}
+
+/// A connected stream socket: AF_UNIX, or AF_VSOCK, which takes the same calls.
+///
+/// Reads fail with [`io::ErrorKind::InvalidData`] once the peer has passed a descriptor.
+#[derive(Debug)]
+pub struct UnixStream {
+    /// `None` only during drop.
+    inner: Option<tokio::net::UnixStream>,
+    is_exposed: bool,
+}
+
+impl UnixStream {
+    /// Connects to the socket at `path`.
+    ///
+    /// # Errors
+    /// Those of connect(2), including EAGAIN when the listener's backlog is full.
+    pub async fn connect(path: impl AsRef<Path>) -> io::Result<Self> {
+        let socket = sys::unix_socket(SocketType::STREAM)?;
+        rustix::net::connect(&socket, &SocketAddrUnix::new(path.as_ref())?)?;
+        Self::new(socket.into())
+    }
+
+    /// Registers a connected non-blocking socket with the current runtime.
+    ///
+    /// # Errors
+    /// Those of epoll_ctl(2).
+    pub fn new(socket: Socket) -> io::Result<Self> {
+        let is_exposed = socket.is_exposed();
+        let inner = tokio::net::UnixStream::from_std(OwnedFd::from(socket).into())?;
+        Ok(Self { inner: Some(inner), is_exposed })
+    }
+
+    /// Returns the peer's `SO_PEERCRED`.
+    ///
+    /// # Errors
+    /// Those of getsockopt(2).
+    pub fn peer_cred(&self) -> io::Result<UCred> {
+        self.inner().peer_cred()
+    }
+
+    /// Polls until a write may succeed.
+    pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_write_ready(cx)
+    }
+
+    /// Runs `write`, a non-blocking write to this socket, and clears the write readiness if it would block.
+    ///
+    /// # Errors
+    /// Those of `write`, and [`io::ErrorKind::WouldBlock`] when the socket is not ready.
+    pub fn try_write_with<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.inner().try_io(Interest::WRITABLE, write)
+    }
+
+    fn inner(&self) -> &tokio::net::UnixStream {
+        self.inner.as_ref().expect("present until drop")
+    }
+
+    fn pinned(self: Pin<&mut Self>) -> Pin<&mut tokio::net::UnixStream> {
+        Pin::new(self.get_mut().inner.as_mut().expect("present until drop"))
+    }
+}
+
+impl AsFd for UnixStream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.inner().as_fd()
+    }
+}
+
+impl AsyncRead for UnixStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.is_exposed {
+            return self.pinned().poll_read(cx, buf);
+        }
+        loop {
+            ready!(self.inner().poll_read_ready(cx))?;
+            let space = buf.initialize_unfilled_to(buf.remaining().min(MAX_PEEK));
+            match self.inner().try_io(Interest::READABLE, || sys::recv_without_descriptors(self.as_fd(), space)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                received => return Poll::Ready(received.map(|length| buf.advance(length))),
+            }
+        }
+    }
+}
+
+impl AsyncWrite for UnixStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.pinned().poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.pinned().poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner().is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.pinned().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.pinned().poll_shutdown(cx)
+    }
+}
+
+impl Drop for UnixStream {
+    fn drop(&mut self) {
+        let Some(inner) = self.inner.take().filter(|_| self.is_exposed) else { return };
+        // After the shutdown nothing more can be queued. An empty socket is closed here, so that well-behaved peers
+        // never wait in the closer's queue behind hostile ones.
+        let is_empty =
+            rustix::net::shutdown(&inner, Shutdown::Read).is_ok() && rustix::io::ioctl_fionread(&inner) == Ok(0);
+        if !is_empty && let Ok(socket) = inner.into_std() {
+            drop(Socket::from(OwnedFd::from(socket)));
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Derives the supervisor's sandbox from its configuration.
+
+use std::path::PathBuf;
+
+use nova_daemon::sandbox::Sandbox;
+
+use crate::config::{
+    BundleSource, BundleUrl, Config, CredentialConfig, EndpointSource, KeySource, Reach, VaultConfig, VaultLogin,
+};
+use crate::identity::IdentityConfig;
+
+/// Lists everything that the supervisor opens after startup.
+pub(super) fn of(config: &Config) -> Sandbox {
+    let mut sandbox = Sandbox::new(&config.sandbox);
+    for path in inputs(config) {
+        sandbox.read(path);
+    }
+    for url in servers(config) {
+        if let Reach::Plain { host, .. } | Reach::Tls { host, .. } = &url.reach {
+            sandbox.resolve(host);
+        }
+    }
+    for file in [&config.audit.file].into_iter().chain(&config.audit.opa_file) {
+        sandbox.log(file);
+    }
+    sandbox.write_beneath(&config.policy.store);
+    if let IdentityConfig::Dev { bundle_out: Some(file), .. } = &config.identity {
+        sandbox.write(file);
+    }
+    sandbox.listen(&config.admin_socket);
+    sandbox.listen_beneath(&config.guests.root);
+    sandbox.listen_beneath(&config.run_dir);
+    sandbox.write_beneath(&config.run_dir);
+    sandbox
+}
+
+/// Returns the files and directories that are only read.
+fn inputs(config: &Config) -> Vec<&PathBuf> {
+    let mut paths = vec![&config.policy.keys];
+    if let EndpointSource::File { path } = &config.endpoints {
+        paths.push(path);
+    }
+    match &config.policy.source {
+        BundleSource::File(path) => paths.push(path),
+        BundleSource::Http(source) => paths.extend(&source.ca),
+    }
+    if let IdentityConfig::Files { dir, .. } = &config.identity {
+        paths.push(dir);
+    }
+    paths.extend(config.trust.federated.iter().flat_map(|domain| &domain.bundle).chain(&config.trust.crls));
+    paths.extend(config.certificates.iter().flat_map(|certificate| [&certificate.chain, &certificate.key]));
+    paths.extend(config.interception.intermediate.iter().flat_map(|(chain, key)| [chain, key]));
+    paths.extend(config.egress.proxies.iter().flat_map(|proxy| proxy.ca.iter().chain(&proxy.credential)));
+    paths.extend(config.tokens.iter().filter_map(|issuer| match &issuer.keys {
+        KeySource::File(path) => Some(path),
+        KeySource::Url { ca, .. } => ca.as_ref(),
+    }));
+    match &config.credentials {
+        Some(CredentialConfig::Files { dir }) => paths.push(dir),
+        Some(CredentialConfig::Vault(VaultConfig { ca, login, .. })) => {
+            paths.extend(ca);
+            if let VaultLogin::Token(file) = login {
+                paths.push(file);
+            }
+        }
+        None => {}
+    }
+    paths
+}
+
+/// Returns the servers that are looked up with the system resolver rather than with `[resolver]`.
+fn servers(config: &Config) -> Vec<&BundleUrl> {
+    let mut urls = Vec::new();
+    if let BundleSource::Http(source) = &config.policy.source {
+        urls.push(&source.url);
+    }
+    if let Some(CredentialConfig::Vault(vault)) = &config.credentials {
+        urls.push(&vault.url);
+    }
+    for issuer in &config.tokens {
+        if let KeySource::Url { url, .. } = &issuer.keys {
+            urls.push(url);
+        }
+    }
+    urls
+}

@@ -1,0 +1,97 @@
+//! Peers that pass a socket whose last `close` blocks, on a kernel that cannot refuse descriptors.
+
+use std::io::{IoSlice, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use nix::unistd::Pid;
+use nova_daemon::sys::Socket;
+use nova_harness::{B, Node, Upstream, X, in_time, kernel, read_answer, until};
+use socket2::SockRef;
+
+/// Sends `data` with a TCP socket that lingers for an hour, or until the returned peer is dropped.
+fn pass_lingering(over: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStream {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    SockRef::from(&listener).set_recv_buffer_size(4096).expect("set");
+    let mut slow = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
+    let (peer, _) = listener.accept().expect("accepted");
+    SockRef::from(&slow).set_send_buffer_size(16384).expect("set");
+    slow.set_nonblocking(true).expect("set");
+    while slow.write(&[0; 4096]).is_ok() {}
+    let rights = [ControlMessage::ScmRights(&[slow.as_raw_fd()])];
+    sendmsg::<()>(over.as_raw_fd(), &[IoSlice::new(data)], &rights, flags, None).expect("sent");
+    SockRef::from(&slow).set_linger(Some(Duration::from_hours(1))).expect("set");
+    peer
+}
+
+/// Runs `send` while the supervisor is stopped, so that the supervisor holds the last reference to what is passed.
+fn while_stopped<T>(node: &Node, send: impl FnOnce() -> T) -> T {
+    let pid = Pid::from_raw(node.pid.cast_signed());
+    kill(pid, Signal::SIGSTOP).expect("running");
+    until("every thread has stopped", || threads(node, "stat").iter().all(|stat| stat.contains(") T ")));
+    let sent = send();
+    kill(pid, Signal::SIGCONT).expect("running");
+    sent
+}
+
+fn threads(node: &Node, file: &str) -> Vec<String> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).expect("running").flatten();
+    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
+}
+
+#[test]
+fn lingering_descriptors_block_no_thread() {
+    kernel::without_passrights(|| {
+        let node = Node::start();
+        let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+        let admin = || UnixStream::connect(node.dir.path().join("admin.sock")).expect("connected");
+        // More of each kind than there are threads of any sort to block.
+        let attacks = || {
+            let mut attacks = Vec::new();
+            for _ in 0..5 {
+                // Met by a read, left unread behind a bad hello, and attached to an out-of-band byte.
+                for (before, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
+                    let mut guest = node.guest(X).connect();
+                    guest.write_all(&vec![b'x'; before]).expect("written");
+                    let peer = pass_lingering(&guest, b"x", flags);
+                    guest.write_all(b"x").expect("written");
+                    attacks.push((guest, peer));
+                }
+                let client = admin();
+                let peer = pass_lingering(&client, b"x", MsgFlags::empty());
+                attacks.push((client, peer));
+            }
+            attacks
+        };
+        let attacks = while_stopped(&node, attacks);
+        // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
+        for (stream, _peer) in &attacks {
+            stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+            let ended = std::io::copy(&mut &*stream, &mut std::io::sink());
+            assert!(
+                ended.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),
+                "{ended:?}"
+            );
+        }
+        for _ in 0..4 {
+            let mut link = node.proxy(B);
+            link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
+            assert_eq!(read_answer(&mut link).expect("a response").status, 200);
+        }
+        assert!(node.endpoint("b").is_some());
+    });
+}
+
+#[test]
+fn dropping_a_listener_does_not_block() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // Created without SO_PASSRIGHTS, so it accepts descriptors on any kernel.
+    let listener = UnixListener::bind(dir.path().join("s")).expect("bound");
+    let never_accepted = UnixStream::connect(dir.path().join("s")).expect("connected");
+    let _peer = pass_lingering(&never_accepted, b"x", MsgFlags::empty());
+    in_time("the listener is dropped", || drop(Socket::from(OwnedFd::from(listener))));
+}

@@ -1,0 +1,97 @@
+//! The supervisor's own sandbox, and the directory that it shares with the other instance.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use nova_harness::{Node, Plan, kernel, until};
+
+const PRODUCTION: &str = r#"
+node = { id = "node-1" }
+endpoints = { control = "novalet.sock" }
+policy = { bundle = "bundle.tar.gz", keys = "keys.json", store = "store" }
+identity = { source = "files", dir = ".", trust_domain = "prod.example" }
+guests = { root = "guests" }
+routes = { mode = "none" }
+audit = { file = "audit.jsonl" }
+admin = { socket = "admin.sock" }
+"#;
+
+/// Asserts that `check` and `run` both reject a production configuration with these `sections`, and name `remedy`.
+fn assert_refused(dir: &Path, sections: &str, remedy: &str) {
+    fs::write(dir.join("supervisor.toml"), format!("{PRODUCTION}{sections}")).expect("written");
+    for command in ["check", "run"] {
+        let mut supervisor = Command::new("timeout");
+        supervisor.arg("60").arg(nova_harness::supervisor()).args([command, "--config", "supervisor.toml"]);
+        let output = supervisor.current_dir(dir).output().expect("it runs");
+        let is_named = String::from_utf8_lossy(&output.stderr).contains(remedy);
+        assert!(output.status.code() == Some(2) && is_named, "{command}: {output:?}");
+    }
+}
+
+#[test]
+fn filters_every_thread() {
+    let node = Node::start();
+    kernel::assert_filtered(node.pid);
+}
+
+#[test]
+#[ignore = "kernel: needs Landlock"]
+fn reads_only_configured_directories() {
+    let [granted, unrelated] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let sections = format!("[sandbox]\nread = [{:?}]\n", granted.path());
+    let node = Node::with(Plan { sections, ..Plan::default() });
+    let endpoints = node.dir.path().join("endpoints.yaml");
+    let original = fs::read_to_string(&endpoints).expect("readable");
+    let link_to = |dir: &Path| {
+        fs::write(dir.join("endpoints.yaml"), &original).expect("written");
+        symlink(dir.join("endpoints.yaml"), endpoints.with_extension("link")).expect("linked");
+        fs::rename(endpoints.with_extension("link"), &endpoints).expect("renamed");
+    };
+    link_to(unrelated.path());
+    assert!(node.warnings().contains("endpoints.yaml now leads outside the sandbox"), "{}", node.warnings());
+    link_to(granted.path());
+    assert!(!node.warnings().contains("outside the sandbox"), "{}", node.warnings());
+}
+
+#[test]
+#[ignore = "root: needs root"]
+fn production_refuses_root() {
+    let dir = tempfile::tempdir().expect("a directory");
+    assert_refused(dir.path(), "", "allow_root = true");
+    assert_refused(dir.path(), "[sandbox]\nallow_root = true\n[sockets]\n", "apps would take every client for root");
+}
+
+#[test]
+fn missing_landlock_is_refused_or_reported() {
+    kernel::without_landlock(|| {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert_refused(dir.path(), "[sandbox]\nallow_root = true\n", "allow_no_landlock = true");
+        let node = Node::start();
+        assert!(node.warnings().contains("Landlock is not available"), "{}", node.warnings());
+        kernel::assert_filtered(node.pid);
+    });
+}
+
+#[test]
+fn coordinates_only_in_a_private_directory() {
+    let node = Node::start();
+    let run_dir = node.dir.path().join("guests/.supervisor");
+    until("it announces what it serves", || run_dir.join(format!("serves-{}-0", node.ip(21))).exists());
+    assert_eq!(run_dir.metadata().expect("created").mode() & 0o777, 0o700);
+
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", node.pid)).into_iter().flatten().flatten();
+    let own: Vec<_> = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).collect();
+    for line in fs::read_to_string("/proc/net/unix").expect("readable").lines() {
+        if let [.., inode, name] = line.split(' ').collect::<Vec<_>>()[..] {
+            assert!(!name.starts_with('@') || !own.contains(&format!("socket:[{inode}]").into()), "{line}");
+        }
+    }
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let open = dir.path().join("guests/.supervisor");
+    fs::create_dir_all(&open).expect("created");
+    fs::set_permissions(&open, fs::Permissions::from_mode(0o777)).expect("set");
+    assert_refused(dir.path(), "", "its mode is 777");
+}
