@@ -84,7 +84,16 @@ enum Open {
 
 /// Reads one document. Mistakes go into `report`; `None` when the text cannot be read on.
 pub(crate) fn parse(file: &str, text: &str, report: &mut Report) -> Option<Node> {
-    let mut builder = Builder { file, report, stack: Vec::new(), root: None, count: 0 };
+    parse_stream(file, text, false, report)?.pop()
+}
+
+/// Like [`parse`], but reads all documents of a stream. The limits apply to the whole stream.
+pub(crate) fn parse_all(file: &str, text: &str, report: &mut Report) -> Option<Vec<Node>> {
+    parse_stream(file, text, true, report)
+}
+
+fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) -> Option<Vec<Node>> {
+    let mut builder = Builder { file, report, stack: Vec::new(), documents: Vec::new(), allows_many, count: 0 };
     if text.len() > MAX_FILE {
         builder.fail(Position::default(), "the file is larger than 32 MiB", "split it");
         return None;
@@ -101,17 +110,18 @@ pub(crate) fn parse(file: &str, text: &str, report: &mut Report) -> Option<Node>
             }
         }
     }
-    if builder.root.is_none() {
+    if builder.documents.is_empty() {
         builder.fail(Position { line: 1, column: 1 }, "the file is empty", "write at least an empty list: []");
     }
-    builder.root
+    Some(builder.documents)
 }
 
 struct Builder<'a> {
     file: &'a str,
     report: &'a mut Report,
     stack: Vec<Open>,
-    root: Option<Node>,
+    documents: Vec<Node>,
+    allows_many: bool,
     count: usize,
 }
 
@@ -159,7 +169,7 @@ impl Builder<'_> {
                 };
                 self.add(node)?;
             }
-            Event::DocumentStart(_) if self.root.is_some() => {
+            Event::DocumentStart(_) if !self.allows_many && !self.documents.is_empty() => {
                 self.fail(at, "a second document", "keep one document per file");
                 return None;
             }
@@ -178,7 +188,7 @@ impl Builder<'_> {
 
     fn add(&mut self, node: Node) -> Option<()> {
         match self.stack.last_mut() {
-            None => self.root = Some(node),
+            None => self.documents.push(node),
             Some(Open::List { at, items }) if items.len() >= MAX_ITEMS => {
                 let at = *at;
                 self.fail(at, &format!("a list has more than {MAX_ITEMS} items"), "split the file");

@@ -93,3 +93,10 @@ fn profiles_go_out_to_container_runtimes_and_come_back() {
         assert_eq!(part("in.json"), part("web.json"), "{format}");
     }
 }
+
+#[test]
+fn propose_reports_wrong_tenant_on_stderr() {
+    let refused = words(folder().path(), "profile propose --log log --tenant other --workload web");
+    assert_eq!((code(&refused), reason(&refused).as_str()), (Some(2), "mismatch"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--tenant"), "{refused:?}");
+}

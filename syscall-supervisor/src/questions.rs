@@ -192,8 +192,10 @@ impl Office {
         // After an update the log has calls of the image before, too.
         let image = app.image.as_ref().map(|image| format!(" --image {image}")).unwrap_or_default();
         let from = from.map(|path| format!(" --from {}", path.display())).unwrap_or_default();
-        let (log, workload) = (self.log.display(), &app.workload);
-        Some(format!("nova-policy profile propose --log {log} --workload {workload}{image}{from} --serial {serial}"))
+        let (log, App { tenant, workload, .. }) = (self.log.display(), app);
+        Some(format!(
+            "nova-policy profile propose --log {log} --tenant {tenant} --workload {workload}{image}{from} --serial {serial}"
+        ))
     }
 
     fn word(&self, id: u64, allow: bool) -> Result<Value, Failure> {

@@ -92,8 +92,13 @@ impl<'a> Detached<'a> {
 
     /// Whether the key signed this payload.
     pub(crate) fn is_over(&self, payload: &[u8]) -> bool {
+        self.verifies_with_key_of(self, payload)
+    }
+
+    /// Returns whether the key of `other` made this signature over `payload`.
+    pub(crate) fn verifies_with_key_of(&self, other: &Self, payload: &[u8]) -> bool {
         let message = message(self.header, payload);
-        jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), &self.key, self.algorithm).unwrap_or(false)
+        jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), &other.key, other.algorithm).unwrap_or(false)
     }
 }
 

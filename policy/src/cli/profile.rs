@@ -48,6 +48,8 @@ pub(super) enum Profile {
 
 /// Runs a command. What a profile is refused for is printed as JSON, with exit code 2.
 pub(super) fn run(command: Profile) -> anyhow::Result<ExitCode> {
+    // The standard output of these commands is usually redirected to a file, where an error would go unnoticed.
+    let prints_profile = matches!(command, Profile::Propose(_) | Profile::Import(_) | Profile::Export(_));
     let done = match command {
         Profile::Propose(propose) => sources::propose(propose),
         Profile::Import(import) => sources::import(import),
@@ -64,6 +66,9 @@ pub(super) fn run(command: Profile) -> anyhow::Result<ExitCode> {
     done.or_else(|error| match error.downcast::<ProfileError>() {
         Ok(refused) => {
             let (reason, message) = (refused.reason(), refused.to_string());
+            if prints_profile {
+                eprintln!("nova-policy: {message}");
+            }
             println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": message }));
             Ok(ExitCode::from(REFUSED))
         }

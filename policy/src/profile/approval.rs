@@ -40,12 +40,34 @@ pub fn approve(profile: &Profile, role: Role, key: &SigningKey, key_id: &str) ->
 }
 
 impl Approval {
-    /// Whose approval it is, by a key that may approve in this role.
-    pub(super) fn check(&self, profile: &Profile, approvers: &VerifyKeys) -> Result<String, ProfileError> {
+    /// Verifies the approval with the keys that may approve in its role.
+    pub(super) fn check(&self, profile: &Profile, approvers: &VerifyKeys) -> Result<Approver<'_>, ProfileError> {
         let signature = Detached::read(TYPE, &self.jws, approvers);
         let signature = signature.map_err(|error| ProfileError::Signature(WHAT, error))?;
-        let is_over = signature.is_over(&payload(profile, self.role));
-        if is_over { Ok(signature.key_id) } else { Err(ProfileError::OtherProfile(WHAT, signature.key_id)) }
+        let payload = payload(profile, self.role);
+        if !signature.is_over(&payload) {
+            return Err(ProfileError::OtherProfile(WHAT, signature.key_id));
+        }
+        Ok(Approver { role: self.role, signature, payload })
+    }
+}
+
+/// The signer of a verified approval.
+pub(super) struct Approver<'a> {
+    pub(super) role: Role,
+    signature: Detached<'a>,
+    payload: Vec<u8>,
+}
+
+impl Approver<'_> {
+    pub(super) fn key_id(&self) -> &str {
+        &self.signature.key_id
+    }
+
+    /// Returns whether both have the same key id or the same key. A public key has several encodings, so this tries the other's key on
+    /// the signature instead of comparing bytes.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.key_id() == other.key_id() || self.signature.verifies_with_key_of(&other.signature, &self.payload)
     }
 }
 

@@ -139,7 +139,7 @@ impl Grant<'_> {
     fn risk(&self) -> Option<&'static str> {
         match self {
             Self::Call("socket", conditions) => {
-                let why = "makes sockets of other kinds too: raw ones, and those that listen to the kernel";
+                let why = "makes sockets of other kinds too: raw, MPTCP, SCTP or netlink ones";
                 (!is_usual_socket(conditions)).then_some(why)
             }
             Self::Call(name, _) => RISKS.iter().find(|(call, _)| call == name).map(|(_, why)| *why),
@@ -159,12 +159,18 @@ fn is_usual_socket(conditions: &[Condition]) -> bool {
     let Some(kind) = of(1).filter(|kind| kind.op == Operator::MaskedEqual && kind.value & 0xf == 0xf) else {
         return false;
     };
-    // AF_UNIX, AF_INET, AF_INET6 with SOCK_STREAM, SOCK_DGRAM, SOCK_SEQPACKET; AF_NETLINK.
-    match family.value {
-        1 | 2 | 10 => matches!(kind.value_two & 0xf, 1 | 2 | 5),
-        16 => of(2).is_some_and(|protocol| protocol.op == Operator::Equal && protocol.value == 0),
-        _ => false,
-    }
+    let protocol = of(2).filter(|condition| condition.op == Operator::Equal).map(|condition| condition.value);
+    matches!(
+        (family.value, kind.value_two & 0xf, protocol),
+        // AF_UNIX with SOCK_STREAM, SOCK_DGRAM or SOCK_SEQPACKET.
+        (1, 1 | 2 | 5, _)
+            // AF_INET and AF_INET6 with TCP.
+            | (2 | 10, 1, Some(0 | 6))
+            // The same with UDP, or ICMP and ICMPv6 for ping.
+            | (2 | 10, 2, Some(0 | 17 | 1 | 58))
+            // AF_NETLINK with NETLINK_ROUTE.
+            | (16, _, Some(0))
+    )
 }
 
 /// Whether a path is one of the folders, or below one. Everything is below the root, which counts only as itself.

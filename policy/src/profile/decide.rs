@@ -1,6 +1,6 @@
 //! Whether a call that waits in a guest may go on.
 
-use nova_proto::syscalls::never::{self, REFUSED};
+use nova_proto::syscalls::never::{self, ABSENT, REFUSED};
 use nova_proto::syscalls::{Call, File, Start};
 
 use super::Profile;
@@ -42,11 +42,13 @@ pub enum Reason {
     NeverAllowed,
     /// The profile is for another architecture, or the call is not one of the guest's own.
     ForeignArch,
+    /// This build has no name for the syscall, so no profile can list it.
+    UnknownCall,
 }
 
 impl Reason {
     /// All of them.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Listed,
         Self::Recorded,
         Self::CallNotListed,
@@ -55,6 +57,7 @@ impl Reason {
         Self::Unreadable,
         Self::NeverAllowed,
         Self::ForeignArch,
+        Self::UnknownCall,
     ];
 
     /// The label of logs and metrics.
@@ -69,6 +72,7 @@ impl Reason {
             Self::Unreadable => "unreadable",
             Self::NeverAllowed => "never_allowed",
             Self::ForeignArch => "foreign_arch",
+            Self::UnknownCall => "unknown_call",
         }
     }
 }
@@ -100,8 +104,7 @@ impl Profile {
         if !self.seccomp.allows(arch, call.number, &call.registers) {
             return Decision::refuse(Reason::CallNotListed);
         }
-        let is_start = arch.known_name(call.number).is_some_and(|name| STARTS.contains(&name));
-        if is_start { self.decide_start(call.start.as_ref()) } else { Decision::allow(Reason::Listed) }
+        if is_start(arch, call) { self.decide_start(call.start.as_ref()) } else { Decision::allow(Reason::Listed) }
     }
 
     /// Every file that the kernel would read to start it must be listed.
@@ -135,6 +138,8 @@ impl Profile {
 /// Decides a call of an app that is being recorded: only what no profile can allow is refused.
 pub fn decide_while_recording(call: &Call) -> Decision {
     match possible(call) {
+        // The guest could not inspect this exec and has failed it.
+        Ok(arch) if is_start(arch, call) && call.start.is_none() => Decision::refuse(Reason::Unreadable),
         Ok(_) => Decision::allow(Reason::Recorded),
         Err(refused) => refused,
     }
@@ -155,11 +160,18 @@ fn can_be_listed(file: &File) -> bool {
     file.sha256.is_some() && !file.path.is_empty() && is_text
 }
 
+fn is_start(arch: Arch, call: &Call) -> bool {
+    arch.known_name(call.number).is_some_and(|name| STARTS.contains(&name))
+}
+
 /// The architecture of a call that is not refused whatever a profile says.
 fn possible(call: &Call) -> Result<Arch, Decision> {
-    let arch = Arch::from_audit(call.arch).ok_or(Decision::refuse(Reason::ForeignArch))?;
-    if arch.foreign_from().is_some_and(|first| call.number >= first) {
-        return Err(Decision::refuse(Reason::ForeignArch));
+    let is_native = |arch: &Arch| arch.foreign_from().is_none_or(|first| call.number < first);
+    let arch = Arch::from_audit(call.arch).filter(is_native);
+    let arch = arch.ok_or(Decision { errno: ABSENT, reason: Reason::ForeignArch })?;
+    // C libraries fall back to an older syscall only on ENOSYS. A recording gets it too, so that it contains the fallback.
+    if arch.known_name(call.number).is_none() {
+        return Err(Decision { errno: ABSENT, reason: Reason::UnknownCall });
     }
     match never::refusal(call.arch, call.number, &call.registers) {
         Some(errno) => Err(Decision { errno, reason: Reason::NeverAllowed }),

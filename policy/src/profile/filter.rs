@@ -1,7 +1,7 @@
 //! A profile as a program of the kernel: classic BPF over `struct seccomp_data`.
 //!
 //! ```text
-//!   1 another architecture, x32        the process is killed
+//!   1 another architecture, x32        waits, and the forwarder refuses it. A kill by the kernel would not reach the audit log
 //!   2 a row of `never::GUARDS`         waits, so that the node hears of it: the forwarder refuses it, or the kernel when there is none.
 //!                                      `clone3` fails at once
 //!   3 what the profile allows          goes on, but for calls that start programs
@@ -77,7 +77,7 @@ pub fn plan_for_recording(arch: Arch) -> Plan {
 /// fail, and nobody is asked. Of AF_VSOCK there is no socket, so a VMM that was taken over cannot call other guests as their host.
 #[must_use]
 pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
-    let mut program = for_calls_of(arch);
+    let mut program = for_calls_of(arch, KILL);
     let call = arch.audit();
     for guard in &GUARDS {
         let refuse = answer(ERRNO | u32::from(guard.errno));
@@ -98,7 +98,7 @@ pub(super) fn longest(seccomp: &Seccomp) -> usize {
 
 /// The program in the byte order of the guest, which is little endian on every architecture that we have.
 fn filter(arch: Arch, allowed: &BTreeMap<u32, Ways<'_>>) -> Vec<u8> {
-    let mut program = for_calls_of(arch);
+    let mut program = for_calls_of(arch, WAIT);
     for guard in &GUARDS {
         // A call that is only absent is no attack, and every new thread tries it.
         let refuse = answer(if guard.errno == REFUSED { WAIT } else { ERRNO | u32::from(guard.errno) });
@@ -113,11 +113,11 @@ fn filter(arch: Arch, allowed: &BTreeMap<u32, Ways<'_>>) -> Vec<u8> {
     program.into_iter().flat_map(Instruction::bytes).collect()
 }
 
-/// The beginning of every program: calls of another architecture end the process, and the number of the others is loaded.
-fn for_calls_of(arch: Arch) -> Vec<Instruction> {
-    let mut program = vec![load(ARCH), jump(IF_EQUAL, arch.audit(), 1, 0), answer(KILL), load(NUMBER)];
+/// The beginning of every program: calls of another architecture get the action `foreign`, and the number of the others is loaded.
+fn for_calls_of(arch: Arch, foreign: u32) -> Vec<Instruction> {
+    let mut program = vec![load(ARCH), jump(IF_EQUAL, arch.audit(), 1, 0), answer(foreign), load(NUMBER)];
     if let Some(first) = arch.foreign_from() {
-        program.extend([jump(IF_AT_LEAST, first, 0, 1), answer(KILL)]);
+        program.extend([jump(IF_AT_LEAST, first, 0, 1), answer(foreign)]);
     }
     program
 }
@@ -167,18 +167,15 @@ fn test(condition: &Condition, rest: u8) -> Vec<Instruction> {
         Operator::Equal => {
             vec![load_high, jump(IF_EQUAL, high, 0, skip(2)), load_low, jump(IF_EQUAL, low, 0, rest)]
         }
-        Operator::NotEqual => {
-            vec![load_high, jump(IF_EQUAL, high, 0, 2), load_low, jump(IF_EQUAL, low, rest, 0)]
-        }
+        Operator::NotEqual => vec![load_low, jump(IF_EQUAL, low, rest, 0)],
         Operator::Greater | Operator::AtLeast => {
             let last = if op == Operator::Greater { IF_GREATER } else { IF_AT_LEAST };
-            vec![
-                load_high,
-                jump(IF_GREATER, high, 3, 0),
-                jump(IF_EQUAL, high, 0, skip(2)),
-                load_low,
-                jump(last, low, 0, rest),
-            ]
+            let mut test = Vec::new();
+            if !condition.ignores_high_bits() {
+                test.extend([load_high, jump(IF_GREATER, high, 3, 0), jump(IF_EQUAL, high, 0, skip(2))]);
+            }
+            test.extend([load_low, jump(last, low, 0, rest)]);
+            test
         }
         Operator::Less | Operator::AtMost => {
             let last = if op == Operator::Less { IF_AT_LEAST } else { IF_GREATER };

@@ -25,13 +25,14 @@ pub struct Imported {
 }
 
 /// Reads a foreign profile: JSON or YAML, alone, in a container's `config.json`, or in a `SeccompProfile`. Docker's default is taken as
-/// for a container without capabilities, on a kernel that is new enough for all of it.
+/// for a container without capabilities, on a kernel that is new enough for all of it. `name` selects a profile in multi-document YAML by
+/// its `metadata.name`.
 ///
 /// # Errors
 /// When it is none of these, or refuses nothing by itself.
-pub fn import(file: &str, text: &str) -> Result<Imported, ProfileError> {
+pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<Imported, ProfileError> {
     let ForeignSeccomp { default_action, default_errno_ret, architectures, arch_map, syscalls, base_profile_name } =
-        foreign::read(file, text)?;
+        foreign::read(file, text, name)?;
     if foreign::effect(&default_action) != Some(Effect::Refuse) {
         let problem = format!("{default_action} lets through what no rule names");
         let remedy = "a list of what is refused cannot become one of what is allowed: record the app instead";

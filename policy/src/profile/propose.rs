@@ -1,22 +1,19 @@
 //! From what an app was seen to do to a profile that allows it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
-use nova_proto::syscalls::PATHS_MAX;
+use nova_proto::syscalls::{PATHS_MAX, never};
 use serde::Deserialize;
 
 use super::arch::Arch;
 use super::change::is_writable;
-use super::decide::{Reason, STARTS};
+use super::decide::STARTS;
 use super::error::ProfileError;
 use super::seccomp::{Condition, Operator, REGISTERS, Seccomp};
-use super::tables::{BASELINE, LOADERS, is_never, telling};
+use super::tables::{BASELINE, LIBRARIES, telling};
 use super::{Extension, Profile, Program, VERSION, check};
-
-/// AF_NETLINK: the one family whose protocols open different things.
-const NETLINK: u64 = 16;
 
 /// A line about calls that had no line of their own.
 const GAP: &str = "left_out";
@@ -27,6 +24,8 @@ pub const OUTAGES: [&str; 2] = ["unanswered", "log_unwritable"];
 /// For whom a profile is proposed.
 #[derive(Debug, Clone)]
 pub struct Subject {
+    /// The tenant; `None`: that of `from`, or else the only one that has this workload in the log.
+    pub tenant: Option<TenantId>,
     /// The workload.
     pub workload: WorkloadId,
     /// The image; `None`: the one that the log has of it.
@@ -42,6 +41,8 @@ pub struct Proposal {
     pub profile: Profile,
     /// What of the log no profile can allow, and what the log does not have, for people.
     pub left_out: BTreeSet<String>,
+    /// Effects of the profile that the recording does not show.
+    pub warnings: Vec<String>,
 }
 
 /// What is read of a line of the audit log.
@@ -77,9 +78,9 @@ struct Line {
 /// [`OUTAGES`], are passed over.
 ///
 /// # Errors
-/// When the log has nothing of it, or calls of more than one image.
+/// When the log has nothing of it, or calls of more than one tenant or image.
 pub fn propose(log: &str, subject: Subject) -> Result<Proposal, ProfileError> {
-    let Subject { workload, image, from } = subject;
+    let Subject { tenant, workload, image, from } = subject;
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
     let own = |line: &Line| {
         ["syscall", GAP].contains(&line.kind.as_str())
@@ -87,6 +88,9 @@ pub fn propose(log: &str, subject: Subject) -> Result<Proposal, ProfileError> {
             && !OUTAGES.contains(&line.reason.as_str())
     };
     let mut lines: Vec<Line> = lines.filter(own).collect();
+    let tenant = tenant.or_else(|| from.as_ref().map(|from| from.tenant.clone()));
+    lines.retain(|line| tenant.as_ref().is_none_or(|tenant| line.tenant == tenant.as_str()));
+    only_tenant(&lines, &workload)?;
     let image = match image {
         Some(image) => image,
         None => only_image(&lines, &workload)?,
@@ -95,17 +99,19 @@ pub fn propose(log: &str, subject: Subject) -> Result<Proposal, ProfileError> {
     lines.retain(|line| line.image.is_empty() || line.image == image.as_str());
     let (gaps, lines): (Vec<Line>, Vec<Line>) = lines.into_iter().partition(|line| line.kind == GAP);
     let Some(first) = lines.first() else {
-        let remedy = "record it first, or correct --workload and --image";
+        let remedy = "record it first, or correct --tenant, --workload and --image";
         return Err(ProfileError::Mismatch(format!("the log has no call of {workload} with image {image}: {remedy}")));
     };
+    // An empty `execute` is no limit. Only a profile that already lists programs keeps it that way.
+    let is_unlimited = from.as_ref().is_some_and(|from| from.nova.execute.is_empty() && !from.nova.programs.is_empty());
     let mut profile = match from {
-        Some(from) if from.workload == workload => {
+        Some(from) if from.workload == workload && from.tenant.as_str() == first.tenant => {
             let serial = from.serial.saturating_add(1);
             able_to_run(Profile { image, serial, ..from })
         }
         Some(from) => {
-            let problem = format!("the profile to add to is of workload {}, not {workload}", from.workload);
-            return Err(ProfileError::Mismatch(format!("{problem}: name another --from or --workload")));
+            let problem = format!("the profile to add to is of workload {} of tenant {}", from.workload, from.tenant);
+            return Err(ProfileError::Mismatch(format!("{problem}: name another --from, --tenant or --workload")));
         }
         None => {
             let tenant = TenantId::new(first.tenant.as_str()).map_err(|error| ProfileError::Form(error.to_string()))?;
@@ -119,9 +125,36 @@ pub fn propose(log: &str, subject: Subject) -> Result<Proposal, ProfileError> {
             left_out.insert(why);
         }
     }
+    if is_unlimited {
+        profile.nova.execute.clear();
+    }
     name_folders(&mut profile.nova);
     check::check(&profile)?;
-    Ok(Proposal { profile, left_out })
+    let warnings = profile.nova.execute.iter().filter_map(|path| directory_warning(&profile.nova, path)).collect();
+    Ok(Proposal { profile, left_out, warnings })
+}
+
+/// Describes the side effects of an entry of `execute` that is known to be a directory.
+fn directory_warning(nova: &Extension, path: &str) -> Option<String> {
+    if LIBRARIES.contains(&path) {
+        return Some(format!("Landlock allows every program in {path}.\nRecord again and propose without --from."));
+    }
+    let contains = |program: &Program| program.path != path && Path::new(&program.path).starts_with(path);
+    nova.programs.iter().any(contains).then(|| {
+        format!(
+            "Landlock allows every program in {path}.\nRenaming or linking a file into it from elsewhere fails with EXDEV.\n\
+             Create such files inside it, or add their source directory to nova.execute."
+        )
+    })
+}
+
+fn only_tenant(lines: &[Line], workload: &WorkloadId) -> Result<(), ProfileError> {
+    let tenants = Vec::from_iter(lines.iter().map(|line| line.tenant.as_str()).collect::<BTreeSet<_>>());
+    if tenants.len() > 1 {
+        let problem = format!("the log has calls of {workload} in more than one tenant: {}", tenants.join(", "));
+        return Err(ProfileError::Mismatch(format!("{problem}: choose one with --tenant")));
+    }
+    Ok(())
 }
 
 /// A recording with gaps looks like a whole one, and its profile would refuse what is missing.
@@ -138,7 +171,7 @@ fn only_image(lines: &[Line], workload: &WorkloadId) -> Result<ImageDigest, Prof
     match (images.next(), images.next()) {
         (Some(image), None) => ImageDigest::new(image).map_err(|error| ProfileError::Form(error.to_string())),
         (None, _) => {
-            let remedy = "record it first, correct --workload, or say its image with --image";
+            let remedy = "record it first, correct --tenant or --workload, or say its image with --image";
             Err(ProfileError::Mismatch(format!("the log has no call of {workload} with an image: {remedy}")))
         }
         (Some(one), Some(other)) => {
@@ -153,7 +186,6 @@ fn able_to_run(mut profile: Profile) -> Profile {
     if profile.nova != Extension::default() {
         return profile;
     }
-    profile.nova.execute = LOADERS.map(str::to_owned).to_vec();
     for name in BASELINE {
         profile.seccomp.add(name, Vec::new());
     }
@@ -164,7 +196,8 @@ fn able_to_run(mut profile: Profile) -> Profile {
 fn add(profile: &mut Profile, line: &Line) -> Result<(), String> {
     let nameless = || format!("call {} of {}, which has no name", line.number, line.arch);
     let (arch, name) = known_name(line).ok_or_else(nameless)?;
-    if is_never(name) || line.reason == Reason::NeverAllowed.as_str() {
+    let registers = <[u64; REGISTERS]>::try_from(line.registers.as_slice()).ok();
+    if never::refusal(arch.audit(), line.number, &registers.unwrap_or_default()).is_some() {
         return Err(format!("{name}, which is refused whatever a profile says"));
     }
     if !profile.seccomp.architectures.contains(&arch) {
@@ -174,15 +207,27 @@ fn add(profile: &mut Profile, line: &Line) -> Result<(), String> {
         has_plain_names(line)?;
         add_programs(&mut profile.nova, line)?;
     }
-    let registers = <[u64; REGISTERS]>::try_from(line.registers.as_slice()).ok();
     if registers.is_none() && !telling(name).is_empty() {
         return Err(format!("{name}, where the log does not say with which registers"));
     }
-    if !profile.seccomp.allows(arch, line.number, &registers.unwrap_or_default()) {
-        let args = registers.map(|registers| conditions(name, &registers)).unwrap_or_default();
-        profile.seccomp.add(name, args);
+    for registers in equivalents(name, registers.unwrap_or_default()) {
+        if !profile.seccomp.allows(arch, line.number, &registers) {
+            profile.seccomp.add(name, conditions(name, &registers));
+        }
     }
     Ok(())
+}
+
+/// Returns the ways to write the same call: TCP and UDP sockets are requested by protocol number or as the default, 0.
+fn equivalents(name: &str, registers: [u64; REGISTERS]) -> Vec<[u64; REGISTERS]> {
+    let [family, kind, protocol, ..] = registers;
+    let default = match (name, family, kind & 0xf, protocol) {
+        // AF_INET or AF_INET6, with SOCK_STREAM and TCP or with SOCK_DGRAM and UDP.
+        ("socket", 2 | 10, 1, 0 | 6) => 6,
+        ("socket", 2 | 10, 2, 0 | 17) => 17,
+        _ => return vec![registers],
+    };
+    [0, default].map(|protocol| [family, kind, protocol, 0, 0, 0]).to_vec()
 }
 
 fn known_name(line: &Line) -> Option<(Arch, &'static str)> {
@@ -219,10 +264,9 @@ fn add_programs(nova: &mut Extension, line: &Line) -> Result<(), String> {
     Ok(())
 }
 
-/// No path at all allows every one.
 fn let_execute(execute: &mut Vec<String>, path: &str) {
     let place = place(path);
-    if !execute.is_empty() && !execute.iter().any(|path| Path::new(place).starts_with(path)) {
+    if !execute.iter().any(|path| Path::new(place).starts_with(path)) {
         execute.push(place.to_owned());
     }
 }
@@ -233,23 +277,29 @@ fn place(program: &str) -> &str {
     folder.filter(|folder| is_writable(folder)).unwrap_or(program)
 }
 
-/// Guests take only so many paths. Beyond, the folders of programs stand for them; each program is still judged by itself.
+/// Replaces programs with their directory, the fullest one first, until a guest accepts the number of paths. The node still checks each
+/// program.
 fn name_folders(nova: &mut Extension) {
-    if nova.execute.len() <= PATHS_MAX {
-        return;
+    let mut directories: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for Program { path, .. } in nova.programs.iter().filter(|program| nova.execute.contains(&program.path)) {
+        if let Some((directory, _)) = path.rsplit_once('/').filter(|(directory, _)| !directory.is_empty()) {
+            directories.entry(directory).or_default().insert(path);
+        }
     }
-    let programs: BTreeSet<&str> = nova.programs.iter().map(|program| program.path.as_str()).collect();
-    let folder = |path: &str| Path::new(path).parent().and_then(Path::to_str).unwrap_or(path).to_owned();
-    let place = |path: String| if programs.contains(path.as_str()) { folder(&path) } else { path };
-    let places: BTreeSet<String> = std::mem::take(&mut nova.execute).into_iter().map(place).collect();
-    nova.execute = places.into_iter().collect();
+    let mut directories = Vec::from_iter(directories);
+    directories.sort_by_key(|(_, programs)| programs.len());
+    while nova.execute.len() > PATHS_MAX
+        && let Some((directory, programs)) = directories.pop()
+    {
+        nova.execute.retain(|path| !programs.contains(path.as_str()));
+        nova.execute.push(directory.to_owned());
+    }
 }
 
 /// The call as it was made, as far as its registers say what it is about.
 fn conditions(name: &str, registers: &[u64; REGISTERS]) -> Vec<Condition> {
-    let protocols_are_alike = name == "socket" && registers.first() != Some(&NETLINK);
-    let telling = telling(name).iter().filter(|(index, _)| !(protocols_are_alike && *index == 2));
-    telling
+    telling(name)
+        .iter()
         .map(|(index, mask)| {
             let register = registers.get(usize::from(*index)).copied().unwrap_or_default();
             let index = *index;

@@ -66,7 +66,7 @@ pub struct Condition {
     pub op: Operator,
 }
 
-/// How a register is compared: as a number without sign of 64 bits.
+/// An unsigned comparison of a register: of all 64 bits, unless [`Condition::ignores_high_bits`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operator {
     /// It is another value.
@@ -155,14 +155,30 @@ impl Condition {
     #[must_use]
     pub fn holds(&self, registers: &[u64; REGISTERS]) -> bool {
         let Some(register) = registers.get(usize::from(self.index)) else { return false };
+        let width = if self.ignores_high_bits() { u32::MAX.into() } else { u64::MAX };
+        let (register, value) = (register & width, self.value & width);
         match self.op {
-            Operator::NotEqual => *register != self.value,
-            Operator::Less => *register < self.value,
-            Operator::AtMost => *register <= self.value,
-            Operator::Equal => *register == self.value,
-            Operator::AtLeast => *register >= self.value,
-            Operator::Greater => *register > self.value,
-            Operator::MaskedEqual => register & self.value == self.value_two & self.value,
+            Operator::NotEqual => register != value,
+            Operator::Less => register < value,
+            Operator::AtMost => register <= value,
+            Operator::Equal => register == value,
+            Operator::AtLeast => register >= value,
+            Operator::Greater => register > value,
+            Operator::MaskedEqual => register & value == self.value_two & value,
+        }
+    }
+
+    /// Returns whether only the low 32 bits are compared.
+    ///
+    /// The kernel truncates `int` arguments, so `1 << 32 | 40` would pass a 64-bit "not 40" or "above 40" and then act as 40. These
+    /// comparisons therefore ignore the high bits. For a 64-bit argument that is stricter, never looser, so no table of argument types
+    /// is needed. Setting high bits cannot satisfy any other comparison with a 32-bit value.
+    #[must_use]
+    pub fn ignores_high_bits(&self) -> bool {
+        match self.op {
+            Operator::NotEqual => true,
+            Operator::AtLeast | Operator::Greater => self.value <= u32::MAX.into(),
+            Operator::Less | Operator::AtMost | Operator::Equal | Operator::MaskedEqual => false,
         }
     }
 }

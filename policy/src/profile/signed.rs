@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::approval::Approval;
+use super::approval::{Approval, Approver};
 use super::change::{self, Role};
 use super::error::ProfileError;
 use super::{Profile, check, read, tables};
@@ -72,16 +72,16 @@ pub fn sign(
     check::check(profile)?;
     nothing_in_vain(profile)?;
     follows(profile, live)?;
-    let mut given = BTreeSet::new();
-    let mut keys = BTreeSet::new();
+    let mut checked: Vec<Approver<'_>> = Vec::new();
     for approval in approvals {
         let may = if approval.role == Role::Owner { approvers.owners } else { approvers.security };
         let by = approval.check(profile, may)?;
-        let is_new = given.insert((approval.role, by.clone()));
-        if is_new && !keys.insert(by.clone()) {
-            return Err(ProfileError::SameApprover(by));
+        if checked.iter().any(|other| other.role != by.role && other.is_same(&by)) {
+            return Err(ProfileError::SameApprover(by.key_id().to_owned()));
         }
+        checked.push(by);
     }
+    let given: BTreeSet<_> = checked.iter().map(|by| (by.role, by.key_id())).collect();
     let needed = change::roles(&change::compare(live.map(|live| &live.profile), profile));
     let is_missing = |role: &&Role| !given.iter().any(|(had, _)| had == *role);
     if let Some(role) = needed.iter().find(is_missing) {

@@ -121,7 +121,7 @@ pub(super) const BASELINE: [&str; 105] = [
 ];
 
 /// Calls that somebody responsible for security must approve, and why.
-pub(super) const RISKS: [(&str, &str); 22] = [
+pub(super) const RISKS: [(&str, &str); 23] = [
     ("chroot", "gives paths another meaning: a listed program then starts with other libraries"),
     ("seccomp", "lets the app put filters of its own over those of its profile"),
     ("personality", "can switch off protections of memory"),
@@ -132,6 +132,7 @@ pub(super) const RISKS: [(&str, &str); 22] = [
     ("process_madvise", "acts on the memory of other processes"),
     ("migrate_pages", "acts on the memory of other processes"),
     ("move_pages", "acts on the memory of other processes"),
+    ("memfd_create", "makes files that Landlock does not see: without vm.memfd_noexec they can be executed"),
     ("memfd_secret", "hides memory from whoever looks for keys in it"),
     ("syslog", "reads the kernel's messages, with its addresses"),
     ("capset", "changes what the app may do"),
@@ -175,5 +176,5 @@ pub(super) const SHELLS: [&str; 86] = [
 /// Folders in which an app may be able to write, so that what is executed there may be anything.
 pub(super) const WRITABLE: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/root"];
 
-/// Where the loader of a program is: the kernel executes it as well.
-pub(super) const LOADERS: [&str; 3] = ["/lib", "/lib64", "/usr/lib"];
+/// Library directories, which earlier versions of `propose` put into `execute`. They contain programs too.
+pub(super) const LIBRARIES: [&str; 3] = ["/lib", "/lib64", "/usr/lib"];

@@ -27,6 +27,7 @@ fn document() -> Json {
                 {"names": ["socket"], "action": "SCMP_ACT_ALLOW", "args": [
                     {"index": 0, "value": 2, "op": "SCMP_CMP_EQ"},
                     {"index": 1, "value": 15, "valueTwo": 1, "op": "SCMP_CMP_MASKED_EQ"},
+                    {"index": 2, "value": 0, "op": "SCMP_CMP_EQ"},
                 ]},
             ],
         },
@@ -230,6 +231,18 @@ fn calls_of_other_architectures_and_x32_are_foreign_and_conditions_count() {
     ] {
         assert_eq!(both.decide(&call("socket", registers, None)).reason, want, "{registers:?}");
     }
+}
+
+#[test]
+fn unknown_syscall_gets_enosys() {
+    let unknown = Call { number: 999, ..call("read", [0; REGISTERS], None) };
+    let absent = Decision { errno: 38, reason: Reason::UnknownCall };
+    assert_eq!((profile(|_| {}).decide(&unknown), decide_while_recording(&unknown)), (absent, absent));
+}
+
+#[test]
+fn recording_denies_uninspected_exec() {
+    assert_eq!(decide_while_recording(&call("execve", [0; REGISTERS], None)).reason, Reason::Unreadable);
 }
 
 /// Any profile that can be written, mostly about a few calls, so that random ones meet.

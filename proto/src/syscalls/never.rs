@@ -11,7 +11,7 @@ pub const X32: u32 = 0x4000_0000;
 /// EPERM
 pub const REFUSED: u16 = 1;
 /// ENOSYS
-const ABSENT: u16 = 38;
+pub const ABSENT: u16 = 38;
 /// In the place of a number: this architecture has no such call.
 const NONE: u32 = u32::MAX;
 

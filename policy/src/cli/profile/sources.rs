@@ -16,6 +16,9 @@ pub(in crate::cli) struct Propose {
     /// Audit log of the syscall supervisor, or a piece of it
     #[arg(long)]
     log: PathBuf,
+    /// Tenant of the app; required if the log has the workload in several tenants
+    #[arg(long)]
+    tenant: Option<TenantId>,
     /// The app
     #[arg(long)]
     workload: WorkloadId,
@@ -37,6 +40,9 @@ pub(in crate::cli) struct Propose {
 pub(in crate::cli) struct Import {
     /// JSON or YAML
     file: PathBuf,
+    /// Name of the profile to import from a YAML file with several
+    #[arg(long)]
+    name: Option<String>,
     /// Tenant of the app
     #[arg(long)]
     tenant: TenantId,
@@ -75,15 +81,19 @@ enum Format {
 
 pub(super) fn propose(propose: Propose) -> anyhow::Result<ExitCode> {
     let from = propose.from.as_deref().map(read).transpose()?;
-    let subject = Subject { workload: propose.workload, image: propose.image, from };
-    let Proposal { mut profile, left_out } = profile::propose(&files::read_text(&propose.log)?, subject)?;
+    let subject = Subject { tenant: propose.tenant, workload: propose.workload, image: propose.image, from };
+    let Proposal { mut profile, left_out, warnings } = profile::propose(&files::read_text(&propose.log)?, subject)?;
     profile.serial = propose.serial.unwrap_or(profile.serial);
+    for warning in warnings {
+        eprintln!("nova-policy: warning: {}", warning.replace('\n', "\n  "));
+    }
     write(&propose.output, &profile, &left_out)
 }
 
 pub(super) fn import(import: Import) -> anyhow::Result<ExitCode> {
     let name = import.file.display().to_string();
-    let Imported { seccomp, left_out } = profile::import(&name, &files::read_text(&import.file)?)?;
+    let Imported { seccomp, left_out } =
+        profile::import(&name, &files::read_text(&import.file)?, import.name.as_deref())?;
     let Import { tenant, workload, image, .. } = import;
     let nova = Extension::default();
     let profile = profile::Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };

@@ -42,7 +42,15 @@ fn for_runtimes(seccomp: &Seccomp) -> Result<Json, ProfileError> {
     let mut allowed = Seccomp::empty(seccomp.architectures.clone());
     for rule in &seccomp.syscalls {
         for name in rule.names.iter().filter(|name| !tables::is_never(name)) {
-            allowed.add(name, guarded(name, &rule.args)?);
+            let args = guarded(name, &rule.args)?;
+            if let Some(condition) = args.iter().find(|condition| condition.ignores_high_bits()) {
+                let problem = format!(
+                    "runtimes compare all 64 bits of register {} of {name}, which an app can bypass",
+                    condition.index
+                );
+                return Err(inexpressible(problem));
+            }
+            allowed.add(name, args);
         }
     }
     // Not refused like the rest: C libraries take `clone` only where `clone3` is absent.
@@ -102,6 +110,10 @@ fn both(call: &str, own: Condition, limit: Condition) -> Option<Condition> {
 
 fn inseparable(call: &str, register: u8) -> ProfileError {
     let problem = format!("a condition on register {register} of {call} would let through what no profile can allow");
+    inexpressible(problem)
+}
+
+fn inexpressible(problem: String) -> ProfileError {
     let remedy = "write a rule with SCMP_CMP_EQ for each value that the app needs";
     ProfileError::Mistakes(vec![Mistake::new("seccomp.syscalls.args", problem, remedy)])
 }

@@ -155,22 +155,38 @@ fn number(value: &Json) -> u64 {
     value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned)).unwrap_or_default()
 }
 
-/// Finds the seccomp part of a file.
-pub(super) fn read(file: &str, text: &str) -> Result<ForeignSeccomp, ProfileError> {
-    let document = if text.trim_start().starts_with('{') {
+/// Finds the seccomp part of a file, in the document with this `metadata.name` if one is given.
+pub(super) fn read(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
+    let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
         Strict::parse(text.as_bytes())?;
-        serde_json::from_str(text).map_err(|error| ProfileError::Form(error.to_string()))?
+        vec![serde_json::from_str(text).map_err(|error| ProfileError::Form(error.to_string()))?]
     } else {
         let mut report = Report::default();
-        let root = yaml::parse(file, text, &mut report);
+        let documents = yaml::parse_all(file, text, &mut report);
         report.into_result()?;
-        root.as_ref().map(plain).unwrap_or_default()
+        documents.iter().flatten().map(plain).collect()
     };
-    let places = ["/linux/seccomp", "/spec"];
-    let found = places.iter().find_map(|place| document.pointer(place)).unwrap_or(&document);
+    if documents.len() > 1 {
+        documents.retain(|document| seccomp_part(document).get("defaultAction").is_some());
+    }
+    let mut chosen = documents.iter().filter(|document| name.is_none() || name_of(document) == name);
+    let (Some(document), None) = (chosen.next(), chosen.next()) else {
+        let names: Vec<&str> = documents.iter().filter_map(name_of).collect();
+        let problem = format!("expected one seccomp profile in {file}, which has {names:?}");
+        return Err(ProfileError::Mismatch(format!("{problem}: choose one with --name")));
+    };
+    let found = seccomp_part(document);
     ForeignSeccomp::deserialize(found).map_err(|error| {
         ProfileError::Form(format!("{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"))
     })
+}
+
+fn seccomp_part(document: &Json) -> &Json {
+    ["/linux/seccomp", "/spec"].iter().find_map(|place| document.pointer(place)).unwrap_or(document)
+}
+
+fn name_of(document: &Json) -> Option<&str> {
+    document.pointer("/metadata/name")?.as_str()
 }
 
 /// YAML as JSON: what is not quoted and reads like a number, a truth value or nothing is that.

@@ -55,7 +55,11 @@ fn the_owner_approves_what_is_usual_and_security_what_is_a_risk() {
     let owner = house.approval(&plain, Role::Owner);
     assert_eq!(reason(house.sign(&plain, None, &[])), "not_approved");
     assert_eq!(reason(house.sign(&plain, None, std::slice::from_ref(&owner))), "");
-    let risky: [fn(&mut Json); 7] = [
+    let risky: [fn(&mut Json); 10] = [
+        |p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "memfd_create"]),
+        // MPTCP, and any protocol.
+        |p| p["seccomp"]["syscalls"][1]["args"][2]["value"] = json!(262),
+        |p| drop(p["seccomp"]["syscalls"][1]["args"].as_array_mut().expect("a list").pop()),
         |p| p["seccomp"]["syscalls"][0]["names"] = json!(["execve", "chroot"]),
         |p| p["seccomp"]["syscalls"][1]["args"] = json!([]),
         |p| p["nova"]["execute"] = json!([]),
@@ -185,4 +189,19 @@ fn a_comparison_tells_what_is_new_what_is_gone_and_what_only_became_narrower() {
             (false, text("/lib"), None),
         ]
     );
+}
+
+#[test]
+fn rejects_one_key_under_two_ids() {
+    let (release, profile) = (signer("release"), profile(|_| {}));
+    for pair in [KeyPair::eddsa(), KeyPair::es256()].map(|pair| pair.expect("a key")) {
+        let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
+        let mut keys = VerifyKeys::default();
+        keys.insert("olga", pair.algorithm, pair.public_pem.replace('\n', "\r\n"));
+        keys.insert("sven", pair.algorithm, pair.public_pem);
+        let both = [(Role::Owner, "olga"), (Role::Security, "sven")];
+        let both = both.map(|(role, id)| approve(&profile, role, &key, id).expect("approved"));
+        let approvers = Approvers { owners: &keys, security: &keys };
+        assert_eq!(reason(sign(&profile, None, &both, approvers, &release.key, release.id)), "same_approver");
+    }
 }

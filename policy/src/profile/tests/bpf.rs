@@ -34,7 +34,7 @@ fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; REGISTERS]) -> 
 /// What the filter of a profile must answer, said without any filter.
 fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &[u64; REGISTERS]) -> u32 {
     if arch != guest.audit() || (guest == Arch::X86_64 && number >= 0x4000_0000) {
-        return 0x8000_0000;
+        return 0x7fc0_0000;
     }
     let name = guest.name(number);
     match name.as_str() {
@@ -88,7 +88,7 @@ proptest! {
         match answer {
             0x7fff_0000 => prop_assert_eq!(decision.reason, Reason::Listed),
             0x7fc0_0000 => prop_assert!(!decision.is_allowed()),
-            _ => prop_assert!(matches!(decision.reason, Reason::NeverAllowed | Reason::ForeignArch)),
+            _ => prop_assert!(decision.reason == Reason::NeverAllowed),
         }
     }
 
@@ -153,7 +153,9 @@ fn every_comparison_is_right_at_its_borders() {
             let profile = Profile { seccomp, ..profile(|_| {}) };
             let registers = [0, 0, 0, 0, 0, register];
             let holds = match op {
-                Operator::NotEqual => register != value,
+                Operator::NotEqual => register as u32 != value as u32,
+                Operator::AtLeast if value >> 32 == 0 => register as u32 >= value as u32,
+                Operator::Greater if value >> 32 == 0 => register as u32 > value as u32,
                 Operator::Less => register < value,
                 Operator::AtMost => register <= value,
                 Operator::Equal => register == value,
@@ -163,6 +165,27 @@ fn every_comparison_is_right_at_its_borders() {
             };
             let answer = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit(), 0, &registers);
             assert_eq!(answer == 0x7fff_0000, holds, "{register:#x} {name} {value:#x}");
+        }
+    }
+}
+
+#[test]
+fn high_bits_do_not_bypass_imported_rules() {
+    let socket = Arch::X86_64.number("socket").expect("a number");
+    for (op, value) in [("SCMP_CMP_NE", 16), ("SCMP_CMP_GT", 16), ("SCMP_CMP_GE", 17)] {
+        let rule =
+            json!({"names": ["socket"], "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, "op": op, "value": value}]});
+        let text = json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [rule]}).to_string();
+        let profile = Profile { seccomp: import("foreign", &text, None).expect("imported").seccomp, ..profile(|_| {}) };
+        for (family, is_allowed) in [(17, true), (16, false), (1 << 32 | 16, false), (1 << 32 | 40, false)] {
+            let registers = [family, 0, 0, 0, 0, 0];
+            let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit(), socket, &registers);
+            assert_eq!(action == 0x7fff_0000, is_allowed, "filter: {op} with {family:#x}");
+            assert_eq!(
+                profile.decide(&call("socket", registers, None)).is_allowed(),
+                is_allowed,
+                "{op} with {family:#x}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 fn imported(text: &str) -> Imported {
-    import("foreign", text).expect("a profile")
+    import("foreign", text, None).expect("a profile")
 }
 
 fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
@@ -182,10 +182,36 @@ fn dockers_default_is_resolved_for_our_architectures_without_capabilities() {
 fn a_list_of_what_is_refused_is_no_profile() {
     for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_LOG"] {
         let text = json!({"defaultAction": action, "syscalls": []}).to_string();
-        let refused = import("foreign", &text).expect_err("refused").to_string();
+        let refused = import("foreign", &text, None).expect_err("refused").to_string();
         assert!(refused.contains("record the app instead"), "{refused}");
     }
     for text in ["", "[]", "{}", "a: *b", "{\"defaultAction\": 1}"] {
-        assert!(import("foreign", text).is_err(), "{text}");
+        assert!(import("foreign", text, None).is_err(), "{text}");
     }
+}
+
+#[test]
+fn export_rejects_rules_that_high_bits_bypass() {
+    for op in ["SCMP_CMP_NE", "SCMP_CMP_GT", "SCMP_CMP_GE"] {
+        let profile = profile(|p| p["seccomp"]["syscalls"][1]["args"][2]["op"] = json!(op));
+        let refused = export_oci(&profile).expect_err(op).to_string();
+        assert!(refused.contains("all 64 bits of register 2 of socket"), "{refused}");
+    }
+}
+
+#[test]
+fn imports_multi_document_yaml() {
+    let document = |name: &str| {
+        let rules = format!("[{{action: SCMP_ACT_ALLOW, names: [{name}]}}]");
+        format!("---\nmetadata: {{name: {name}}}\nspec: {{defaultAction: SCMP_ACT_ERRNO, syscalls: {rules}}}\n")
+    };
+    let one = format!("kind: Pod\nspec: {{}}\n{}---\n", document("read"));
+    assert_eq!(allowed(&imported(&one).seccomp, Arch::X86_64), ["read"]);
+    let two = one + &document("write");
+    for name in [None, Some("other")] {
+        let refused = import("foreign", &two, name).expect_err("ambiguous").to_string();
+        assert!(refused.contains(r#"["read", "write"]: choose one with --name"#), "{refused}");
+    }
+    let chosen = import("foreign", &two, Some("write")).expect("imported");
+    assert_eq!(allowed(&chosen.seccomp, Arch::X86_64), ["write"]);
 }

@@ -14,7 +14,7 @@ fn line(name: &str, change: impl FnOnce(&mut Json)) -> String {
 }
 
 fn subject(from: Option<Profile>) -> Subject {
-    Subject { workload: WorkloadId::new("web").expect("an id"), image: None, from }
+    Subject { tenant: None, workload: WorkloadId::new("web").expect("an id"), image: None, from }
 }
 
 fn started(path: &str, byte: u8) -> Option<Start> {
@@ -36,7 +36,7 @@ fn a_recorded_app_gets_a_profile_that_allows_what_it_did_and_nothing_else() {
         line("bind", |l| l["reason"] = json!("unanswered")),
         "{\"kind\":\"request\",\"workload\":\"web\"}\nhalf a li".to_owned(),
     ];
-    let Proposal { profile, left_out } = propose(&log.concat(), subject(None)).expect("a proposal");
+    let Proposal { profile, left_out, .. } = propose(&log.concat(), subject(None)).expect("a proposal");
     assert_eq!((profile.serial, profile.image.as_str()), (1, document()["image"].as_str().expect("a text")));
     let reason = |name, registers, start| profile.decide(&call(name, registers, start)).reason;
     let none = [0; REGISTERS];
@@ -46,11 +46,12 @@ fn a_recorded_app_gets_a_profile_that_allows_what_it_did_and_nothing_else() {
     assert_eq!(reason("bind", none, None), Reason::CallNotListed);
     assert_eq!(reason("socket", [2, 1, 0, 0, 0, 0], None), Reason::Listed);
     assert_eq!(reason("socket", [2, 3, 0, 0, 0, 0], None), Reason::CallNotListed, "a raw socket");
+    assert_eq!(reason("socket", [2, 1, 262, 0, 0, 0], None), Reason::CallNotListed, "MPTCP");
     assert_eq!(reason("execve", none, started("/app/web", 1)), Reason::Listed);
     assert_eq!(reason("execve", none, started("/bin/sh", 3)), Reason::Listed);
     assert_eq!(reason("execve", none, started("/bin/sh", 4)), Reason::ProgramNotListed);
     assert!(left_out.iter().any(|line| line.starts_with("mount")) && left_out.len() == 1, "{left_out:?}");
-    assert!(profile.nova.execute.contains(&"/app/web".to_owned()));
+    assert_eq!(profile.nova.execute, ["/app/web", "/app/run.sh", "/bin/sh"]);
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn a_program_whose_name_no_profile_takes_is_left_out_and_told() {
     let start = |path: &str| line("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))));
     // As the log writes an escape sequence.
     let log = start("/app/web") + &start(r"/app/x\x1b[2K");
-    let Proposal { profile, left_out } = propose(&log, subject(None)).expect("a proposal");
+    let Proposal { profile, left_out, .. } = propose(&log, subject(None)).expect("a proposal");
     assert_eq!(profile.nova.programs.iter().map(|program| program.path.as_str()).collect::<Vec<_>>(), ["/app/web"]);
     assert!(left_out.len() == 1 && left_out.iter().all(|line| line.contains("plain letters")), "{left_out:?}");
 }
@@ -98,7 +99,7 @@ fn the_loader_of_a_program_may_be_executed_too_wherever_it_is() {
     };
     let log = ["/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so", ""].map(started).concat();
     let profile = propose(&log, subject(None)).expect("a proposal").profile;
-    assert_eq!(profile.nova.execute, ["/lib", "/lib64", "/usr/lib", "/app/web", "/nix/store/x-glibc/lib/ld.so"]);
+    assert_eq!(profile.nova.execute, ["/app/web", "/nix/store/x-glibc/lib/ld.so", "/usr/lib/x86_64-linux-gnu/ld.so"]);
     assert_eq!(profile.nova.programs.len(), 1, "it starts nothing by itself");
 }
 
@@ -113,7 +114,7 @@ fn an_imported_profile_gets_what_every_program_needs() {
     for name in ["read", "listen", "mmap", "exit_group"] {
         assert_eq!(next.decide(&call(name, [0; REGISTERS], None)).reason, Reason::Listed, "{name}");
     }
-    assert_eq!(next.nova.execute, ["/lib", "/lib64", "/usr/lib", "/app/web"]);
+    assert_eq!(next.nova.execute, ["/app/web"]);
 }
 
 #[test]
@@ -138,12 +139,12 @@ fn a_folder_of_the_live_profile_stands_for_the_programs_in_it() {
 #[test]
 fn folders_stand_for_more_programs_than_a_guest_takes_paths() {
     let start = |number: u32| {
-        let path = format!("/usr/bin/tool-{number}");
+        let path = if number == 0 { "/usr/lib/helper".to_owned() } else { format!("/usr/bin/tool-{number}") };
         line("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))))
     };
     let log: String = (0..300).map(start).collect();
     let profile = propose(&log, subject(None)).expect("a proposal").profile;
-    assert_eq!(profile.nova.execute, ["/lib", "/lib64", "/usr/bin", "/usr/lib"]);
+    assert_eq!(profile.nova.execute, ["/usr/lib/helper", "/usr/bin"]);
     assert_eq!(profile.nova.programs.len(), 300);
 }
 
@@ -157,4 +158,36 @@ fn a_log_without_the_app_or_with_two_of_its_images_says_what_to_do() {
     let image = ImageDigest::new(format!("sha256:{}", "cd".repeat(32))).expect("a digest");
     let chosen = propose(&both, Subject { image: Some(image.clone()), ..subject(None) }).expect("a proposal");
     assert_eq!(chosen.profile.image, image);
+}
+
+fn exec_line(tenant: &str, path: &str) -> String {
+    line("execve", |l| (l["tenant"], l["program"], l["sha256"]) = (json!(tenant), json!(path), json!("01".repeat(32))))
+}
+
+#[test]
+fn keeps_tenants_apart() {
+    let log = exec_line("other", "/bin/id") + &exec_line("t", "/app/web");
+    assert!(propose(&log, subject(None)).expect_err("ambiguous").to_string().contains("--tenant"));
+    let other = |from| Subject { tenant: Some("other".parse().expect("an id")), ..subject(from) };
+    let chosen = propose(&log, other(None)).expect("a proposal").profile;
+    assert_eq!((chosen.tenant.as_str(), chosen.nova.execute), ("other", vec!["/bin/id".to_owned()]));
+    let live = profile(|_| {});
+    assert_eq!(propose(&log, subject(Some(live.clone()))).expect("a proposal").profile.nova, live.nova);
+    assert!(propose(&log, other(Some(live))).is_err());
+}
+
+#[test]
+fn warns_about_executable_directories() {
+    let warnings = |path, from| propose(&exec_line("t", path), subject(from)).expect("a proposal").warnings.concat();
+    assert_eq!(warnings("/app/web", None), "");
+    let staged = warnings("/var/tools/tool", None);
+    assert!(staged.contains("/var/tools") && staged.contains("EXDEV"), "{staged}");
+    assert!(warnings("/app/web", Some(profile(|_| {}))).contains("every program in /lib"));
+}
+
+#[test]
+fn keeps_unlimited_execute_of_live_profile() {
+    let live = profile(|p| p["nova"]["execute"] = json!([]));
+    let next = propose(&exec_line("t", "/bin/id"), subject(Some(live))).expect("a proposal").profile;
+    assert!(next.nova.execute.is_empty() && next.nova.programs.len() == 2, "{:?}", next.nova);
 }
