@@ -24,6 +24,8 @@ pub const TEXT_MAX: usize = 4096;
 pub const ARGUMENTS_MAX: usize = 64;
 /// Most bytes of arguments that are told.
 pub const ARGUMENT_BYTES_MAX: usize = 8 * 1024;
+/// Ends an argument that was shortened, or stands for omitted arguments.
+pub const TRUNCATED: &[u8] = b"...";
 /// Most files of one start: the program, and an interpreter for each `#!` line that the kernel follows.
 pub const FILES_MAX: usize = 6;
 /// Longest filter, in instructions: the kernel's.
@@ -46,7 +48,7 @@ pub enum Question {
     },
     /// A call waits in the kernel. [`Answer::Verdict`] says what becomes of it.
     Call(Call),
-    /// Calls that the guest has refused by itself.
+    /// Calls that failed in the guest while the node was not responding.
     Refused {
         /// `AUDIT_ARCH_*`
         arch: u32,
@@ -147,11 +149,40 @@ pub fn parse_head(head: [u8; HEAD_LEN]) -> Result<usize, BadMessage> {
     usize::try_from(u32::from_be_bytes(head)).ok().filter(|length| (1..=MESSAGE_MAX).contains(length)).ok_or(BadMessage)
 }
 
+/// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument ends in
+/// [`TRUNCATED`], for which `max_bytes` must leave room. A long argument therefore hides neither its own start nor later arguments.
+pub fn truncate_arguments(arguments: &mut [Vec<u8>], max_bytes: usize) {
+    let mut by_length: Vec<_> = arguments.iter_mut().collect();
+    by_length.sort_by_key(|argument| argument.len());
+    let (count, mut remaining) = (by_length.len(), max_bytes);
+    for (index, argument) in by_length.into_iter().enumerate() {
+        let share = remaining / (count - index);
+        if argument.len() > share {
+            argument.truncate(share.saturating_sub(TRUNCATED.len()));
+            // Half a character would make the log escape the whole argument.
+            if let Err(error) = str::from_utf8(argument)
+                && error.error_len().is_none()
+            {
+                argument.truncate(error.valid_up_to());
+            }
+            argument.extend_from_slice(TRUNCATED);
+        }
+        remaining = remaining.saturating_sub(argument.len());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn truncates_only_longest_arguments() {
+        let mut arguments = ["x".repeat(99), "-c".to_owned(), "\u{e9}".repeat(50)].map(String::into_bytes);
+        truncate_arguments(&mut arguments, 18);
+        assert_eq!(arguments, ["xxxxx...", "-c", "\u{e9}\u{e9}..."].map(str::as_bytes));
+    }
 
     fn call(start: Option<Start>) -> Question {
         Question::Call(Call {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use nova_policy::profile::{self, Arch, Program};
-use nova_proto::syscalls::{Call, File, Start};
+use nova_proto::syscalls::{Call, File, Start, truncate_arguments};
 use serde::{Deserialize, Serialize};
 
 /// Bytes of a program's arguments that are kept, of all together.
-const ARGUMENTS_KEPT: usize = 1024;
+const ARGUMENTS_KEPT: usize = 2048;
 
 /// What became of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -170,19 +170,10 @@ fn arch_number(name: &str) -> Option<u32> {
     known.or_else(|| u32::from_str_radix(name.strip_prefix("0x")?, 16).ok())
 }
 
-/// The first arguments, and `...` for what there was beside them.
 fn kept(arguments: &[Vec<u8>]) -> Vec<String> {
-    let mut left = ARGUMENTS_KEPT;
-    let mut texts = Vec::new();
-    for argument in arguments {
-        let Some(rest) = left.checked_sub(argument.len()) else {
-            texts.push("...".to_owned());
-            break;
-        };
-        left = rest;
-        texts.push(text(argument));
-    }
-    texts
+    let mut arguments = arguments.to_vec();
+    truncate_arguments(&mut arguments, ARGUMENTS_KEPT);
+    arguments.iter().map(|argument| text(argument)).collect()
 }
 
 /// Bytes of a guest as text. What is no plain text is escaped, so that no two of them look the same.
@@ -246,10 +237,10 @@ mod tests {
 
     #[test]
     fn long_arguments_are_cut_and_say_so() {
-        let arguments = vec![vec![b'x'; 1000], vec![b'y'; 100], vec![]];
+        let arguments = vec![vec![b'x'; 5000], vec![b'y'; 100]];
         let start = Start { arguments, ..Start::default() };
         let call = Call { id: 0, thread: 0, arch: 1, number: 59, registers: [0; 6], start: Some(start) };
         let event = Event::new("syscall", &ruling()).about(&call);
-        assert_eq!(event.arguments[1..], ["..."]);
+        assert_eq!(event.arguments, ["x".repeat(ARGUMENTS_KEPT - 103) + "...", "y".repeat(100)]);
     }
 }

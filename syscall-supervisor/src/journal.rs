@@ -1,5 +1,6 @@
 //! What is written of one guest. The same thing again within a minute is counted instead, and the lines of an hour have a budget: a guest
-//! that calls a million times a second fills no disk, and the sums stay right.
+//! that calls a million times a second fills no disk, and the sums stay right. Denials have a budget of their own, so that allowed calls
+//! cannot crowd them out.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -20,6 +21,8 @@ use crate::judge::{reason, refusal};
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// Different things of one guest that are remembered. One more drives out the one that was seen last longest ago.
 const REMEMBERED: usize = 128;
+/// Minimum time between two summaries of events beyond a budget. This bounds their size, so they are not charged to the budget.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// What a budget is for; all of it can be used at once.
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -87,7 +90,6 @@ pub(crate) struct Journal {
     node: String,
     endpoint: Endpoint,
     log: Log,
-    bytes: Bucket,
     bytes_per_second: u64,
     state: Mutex<State>,
 }
@@ -98,7 +100,21 @@ struct State {
     seen: HashMap<Subject, Seen>,
     /// Refusals that were driven out of `seen`, summed up whatever their arguments were.
     refused: HashMap<Subject, Seen>,
+    budgets: Budgets,
+}
+
+#[derive(Default)]
+struct Budgets {
+    allowed: Budget,
+    denied: Budget,
+}
+
+/// The log space of one class of events.
+struct Budget {
+    bytes: Bucket,
+    /// Events without a line since the last summary.
     left_out: u64,
+    summarized: Option<Instant>,
 }
 
 #[derive(Serialize)]
@@ -116,13 +132,12 @@ struct Line<'a> {
 }
 
 impl Journal {
-    /// For the lines of this endpoint, which may take so many bytes an hour.
+    /// For the lines of this endpoint, whose allowed and denied calls may each take so many bytes an hour.
     pub(crate) fn new(log: &Log, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
         Self {
             node: node.to_owned(),
             endpoint: endpoint.clone(),
             log: log.clone(),
-            bytes: Bucket::holding(HOUR),
             bytes_per_second: bytes_per_hour / HOUR.as_secs(),
             state: Mutex::default(),
         }
@@ -134,14 +149,14 @@ impl Journal {
         if !state.seen.contains_key(&subject) && state.seen.len() >= REMEMBERED {
             self.forget_one(&mut state);
         }
-        let State { lines, seen, left_out, .. } = &mut *state;
+        let State { lines, seen, budgets, .. } = &mut *state;
         let (kind, ruling) = (subject.kind, subject.ruling.clone());
         let entry = seen.entry(subject).or_insert_with(|| Seen::new(event(Event::new(kind, &ruling))));
         entry.count = entry.count.saturating_add(count);
         entry.unwritten = entry.unwritten.saturating_add(count);
         entry.last = SystemTime::now();
         if entry.is_due() {
-            self.write(lines, entry, left_out);
+            self.write(lines, entry, budgets);
         }
     }
 
@@ -163,14 +178,17 @@ impl Journal {
 
     fn catch_up(&self, is_due: impl Fn(&Seen) -> bool, is_last: bool) {
         let mut state = self.lock();
-        let State { lines, seen, left_out, .. } = &mut *state;
+        let State { lines, seen, budgets, .. } = &mut *state;
         for entry in seen.values_mut().filter(|entry| entry.unwritten > 0 && is_due(entry)) {
-            self.write(lines, entry, left_out);
+            self.write(lines, entry, budgets);
         }
-        if *left_out > 0 && (is_last || self.has_room()) {
-            let mut gap = Seen::new(Event::new("left_out", &refusal(reason::LOG_BUDGET)));
-            gap.unwritten = std::mem::take(left_out);
-            self.append(lines, &mut gap);
+        for (verdict, budget) in [(Verdict::Allow, &mut budgets.allowed), (Verdict::Deny, &mut budgets.denied)] {
+            if budget.left_out > 0 && (is_last || budget.summarized.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL)) {
+                let mut summary = Seen::new(Event::new("left_out", &Ruling { verdict, ..refusal(reason::LOG_BUDGET) }));
+                summary.unwritten = std::mem::take(&mut budget.left_out);
+                budget.summarized = Some(Instant::now());
+                self.append(lines, &mut summary);
+            }
         }
         self.log.tick(lines);
     }
@@ -178,7 +196,7 @@ impl Journal {
     fn forget_one(&self, state: &mut State) {
         let Some((subject, mut seen)) = take_oldest(&mut state.seen) else { return };
         if seen.unwritten > 0 {
-            self.write(&mut state.lines, &mut seen, &mut state.left_out);
+            self.write(&mut state.lines, &mut seen, &mut state.budgets);
         }
         if subject.ruling.verdict == Verdict::Deny {
             state.sum_up(Subject { start: None, ..subject }, seen);
@@ -186,15 +204,21 @@ impl Journal {
     }
 
     /// Writes a line with how often it happened, or counts that as left out.
-    fn write(&self, lines: &mut Lines, seen: &mut Seen, left_out: &mut u64) {
-        if self.has_room() {
-            return self.append(lines, seen);
+    fn write(&self, lines: &mut Lines, seen: &mut Seen, budgets: &mut Budgets) {
+        let is_denial = seen.event.verdict == Verdict::Deny.as_str();
+        let budget = if is_denial { &mut budgets.denied } else { &mut budgets.allowed };
+        if budget.bytes.used() < HOUR {
+            let written = self.append(lines, seen);
+            // Only counted: nobody waits for it.
+            let _ = budget.bytes.take(written as u64, self.bytes_per_second);
+        } else {
+            seen.written = Some(Instant::now());
+            budget.left_out = budget.left_out.saturating_add(std::mem::take(&mut seen.unwritten));
         }
-        seen.written = Some(Instant::now());
-        *left_out = left_out.saturating_add(std::mem::take(&mut seen.unwritten));
     }
 
-    fn append(&self, lines: &mut Lines, seen: &mut Seen) {
+    /// Returns the length of the line in bytes.
+    fn append(&self, lines: &mut Lines, seen: &mut Seen) -> usize {
         let count = std::mem::take(&mut seen.unwritten);
         seen.written = Some(Instant::now());
         seen.id = format!("{:x}-{:x}", *START, NEXT.fetch_add(1, Ordering::Relaxed));
@@ -208,17 +232,11 @@ impl Journal {
             event: &seen.event,
             count,
         };
-        let written = self.log.append(lines, true, |to| {
+        self.log.append(lines, true, |to| {
             serde_json::to_writer(&mut *to, &line)?;
             to.push(b'\n');
             serde_json::Result::Ok(())
-        });
-        // Only counted: nobody waits for it.
-        let _ = self.bytes.take(written as u64, self.bytes_per_second);
-    }
-
-    fn has_room(&self) -> bool {
-        self.bytes.used() < HOUR
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -241,6 +259,12 @@ impl State {
 fn take_oldest(seen: &mut HashMap<Subject, Seen>) -> Option<(Subject, Seen)> {
     let oldest = seen.iter().min_by_key(|(_, seen)| seen.last).map(|(subject, _)| subject.clone());
     oldest.and_then(|subject| seen.remove_entry(&subject))
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { bytes: Bucket::holding(HOUR), left_out: 0, summarized: None }
+    }
 }
 
 impl Drop for Journal {
@@ -331,10 +355,8 @@ mod tests {
         let (bytes, lines) = written(budget, |journal| {
             let note = || (0..10_000).for_each(|number| journal.note(call(number), 1, |event| event));
             note();
-            // As if hours had passed.
-            journal.bytes.give_back(2 * budget, journal.bytes_per_second);
             journal.tick();
-            assert_eq!(journal.lock().left_out, 0, "told as soon as there is room");
+            assert_eq!(journal.lock().budgets.denied.left_out, 0, "summarized although the budget is exhausted");
             note();
         });
         let sum: u64 = lines.iter().map(|(_, count)| count).sum();

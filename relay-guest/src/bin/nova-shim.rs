@@ -76,10 +76,8 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let forwarder = Forwarder::start(config)?;
         std::io::stdout().write_all(b"ready\n")?;
-        tokio::select! {
-            never = forwarder.serve() => match never {},
-            _ = terminate.recv() => Ok(()),
-        }
+        forwarder.serve(terminate.recv()).await;
+        Ok(())
     });
     // An app may hold up a thread.
     runtime.shutdown_background();

@@ -1,10 +1,12 @@
 //! The calls of one app. Each is taken from the kernel at once and decided by itself, so that one that takes long delays no other.
 //!
 //! ```text
-//! never allowed? -------------------------------------------------------------> refused
-//! execve: arguments, files, digests --> still waiting? --> the node's word ---> goes on, or its error
-//!                     no word in time, or no node ----------------------------> EPERM
+//! never allowed, or an exec that cannot be inspected --> logged by the node --> fails, regardless of the verdict
+//! execve: arguments, files, digests --> still waiting? --> the node's verdict --> continues, or fails
+//!                     no verdict in time, or no node --> counted for later ---> EPERM
 //! ```
+//!
+//! The app sees a denial only after the node has logged it, so exiting cannot hide one.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,7 +19,7 @@ use nova_proto::syscalls::{Answer, Call, File, Question, Start};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::digest::Digests;
 use super::never::{errno, refusal};
@@ -27,13 +29,17 @@ use super::sys::notify::{self, State, Waiting};
 
 /// Programs that are looked for at a time; finding one takes some microseconds.
 const SEEKERS: usize = 8;
+/// Time limit for finding and hashing the files of one exec, including queueing. The node's time limit starts afterwards.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often an exec that is being inspected is checked for a thread that has been killed.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Above this the kernel takes a number for a result and not for an error.
 const ERRNO_MAX: u16 = 4095;
 
 /// An app whose calls are served.
 struct App {
     listener: AsyncFd<OwnedFd>,
-    /// In which each of its calls is answered.
+    /// Time limit for the node's verdicts.
     limit: Duration,
 }
 
@@ -49,7 +55,7 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    /// Asks `node`, and answers each call within `limit`, unless the node holds those of an app.
+    /// Asks `node`, and waits for each verdict for `limit`, unless the node holds the calls of an app.
     ///
     /// # Errors
     /// When the kernel has no notifications.
@@ -94,60 +100,74 @@ impl Desk {
 
     async fn settle(self: Arc<Self>, app: Arc<App>, call: Waiting) {
         let error = match refusal(&call) {
-            Some(error) => {
-                self.node.count(Refused { number: call.number, is_unanswered: false });
-                error
-            }
-            None => timeout(app.limit, self.judge(&app, &call)).await.unwrap_or_else(|_| self.unanswered(&call)),
+            Some(error) => self.deny(&call, error).await,
+            None if program::is_start(&call) => self.judge_exec(&app, &call).await,
+            None => self.judge(&app, &call, None).await,
         };
-        if notify::is_waiting(app.listener.as_fd(), call.id) {
+        if app.is_waiting(&call) {
             // It may be killed just now.
             let _ = notify::answer(app.listener.as_fd(), call.id, error);
         }
     }
 
-    /// The error that the call fails with; 0 if it goes on.
-    async fn judge(&self, app: &App, call: &Waiting) -> u16 {
-        let start = match program::is_start(call) {
-            true => match self.look(*call).await {
-                Ok(start) => Some(start),
-                Err(error) => {
-                    // Otherwise its thread has ended, and was refused nothing.
-                    if notify::is_waiting(app.listener.as_fd(), call.id) {
-                        self.tell_unseen(call, error);
-                    }
-                    return error;
-                }
-            },
-            false => None,
+    /// Returns the errno for an `execve` or `execveat`, or 0 to let it continue.
+    async fn judge_exec(&self, app: &App, call: &Waiting) -> u16 {
+        let killed = async {
+            while app.is_waiting(call) {
+                sleep(POLL_INTERVAL).await;
+            }
         };
-        // Otherwise what was read belongs to another thread with the same number.
-        if !notify::is_waiting(app.listener.as_fd(), call.id) {
+        let inspected = tokio::select! {
+            biased;
+            inspected = self.inspect(*call) => inspected,
+            () = killed => return errno(libc::EPERM),
+        };
+        // Otherwise the thread id may have been reused, and the data is another thread's.
+        if !app.is_waiting(call) {
             return errno(libc::EPERM);
         }
-        let Waiting { thread, arch, number, registers, .. } = *call;
-        let question = |id| Question::Call(Call { id, thread, arch, number, registers, start });
-        match self.node.ask(app.limit, question).await {
-            Some(Answer::Verdict { errno, .. }) if errno <= ERRNO_MAX => errno,
-            _ => self.unanswered(call),
+        match inspected {
+            Ok(start) => self.judge(app, call, Some(start)).await,
+            // Not a denial: the kernel returns the same, and every search along PATH runs into these.
+            Err(error) if [libc::ENOENT, libc::ENOTDIR, libc::EACCES].map(errno).contains(&error) => error,
+            Err(error) => self.deny(call, error).await,
         }
     }
 
-    /// What a call would start.
-    async fn look(&self, call: Waiting) -> Result<Start, u16> {
-        let refused = errno(libc::EPERM);
-        let place = Arc::clone(&self.seekers).acquire_owned().await.map_err(|_| refused)?;
-        let seek = move || {
-            let found = program::find(&call);
-            drop(place);
-            found
-        };
-        let Found { files: found, arguments, loader } =
-            spawn_blocking(seek).await.map_err(|_| refused)?.map_err(|error| errno(error.raw_os_error()))?;
+    /// Returns the node's errno for a call, or 0 to let it continue.
+    async fn judge(&self, app: &App, call: &Waiting, start: Option<Start>) -> u16 {
+        self.ask(app.limit, call, start).await.unwrap_or_else(|| {
+            self.node.count(Refused { arch: call.arch, number: call.number, is_unanswered: true });
+            errno(libc::EPERM)
+        })
+    }
+
+    /// Has the node log a call that fails with `error` regardless of its verdict.
+    async fn deny(&self, call: &Waiting, error: u16) -> u16 {
+        if self.ask(self.limit, call, None).await.is_none() {
+            self.node.count(Refused { arch: call.arch, number: call.number, is_unanswered: false });
+        }
+        error
+    }
+
+    async fn ask(&self, limit: Duration, call: &Waiting, start: Option<Start>) -> Option<u16> {
+        let Waiting { thread, arch, number, registers, .. } = *call;
+        let question = |id| Question::Call(Call { id, thread, arch, number, registers, start });
+        match self.node.ask(limit, question).await? {
+            Answer::Verdict { errno, .. } if errno <= ERRNO_MAX => Some(errno),
+            _ => None,
+        }
+    }
+
+    /// Finds and hashes the files that an exec would run. A file that is not hashed in time has no digest.
+    async fn inspect(&self, call: Waiting) -> Result<Start, u16> {
+        let deadline = Instant::now() + INSPECT_TIMEOUT;
+        let found = timeout_at(deadline, self.find(call)).await.map_err(|_| errno(libc::EPERM))?;
+        let Found { files: found, arguments, loader } = found?;
         let mut files = Vec::new();
         for (path, file) in found {
             let sha256 = match file {
-                Some(file) => self.digests.of(file).await,
+                Some(file) => timeout_at(deadline, self.digests.of(file)).await.ok().flatten(),
                 None => None,
             };
             files.push(File { path, sha256 });
@@ -155,16 +175,20 @@ impl Desk {
         Ok(Start { files, arguments, loader })
     }
 
-    /// The node hears of a start that fails because it cannot be looked at. That a file is missing or cannot be executed is no refusal:
-    /// the kernel says the same, and whoever looks for a program in the folders of PATH hears it all the time.
-    fn tell_unseen(&self, call: &Waiting, error: u16) {
-        if ![libc::ENOENT, libc::ENOTDIR, libc::EACCES].map(errno).contains(&error) {
-            self.node.count(Refused { number: call.number, is_unanswered: false });
-        }
+    async fn find(&self, call: Waiting) -> Result<Found, u16> {
+        let refused = errno(libc::EPERM);
+        let place = Arc::clone(&self.seekers).acquire_owned().await.map_err(|_| refused)?;
+        let seek = move || {
+            let found = program::find(&call);
+            drop(place);
+            found
+        };
+        spawn_blocking(seek).await.map_err(|_| refused)?.map_err(|error| errno(error.raw_os_error()))
     }
+}
 
-    fn unanswered(&self, call: &Waiting) -> u16 {
-        self.node.count(Refused { number: call.number, is_unanswered: true });
-        errno(libc::EPERM)
+impl App {
+    fn is_waiting(&self, call: &Waiting) -> bool {
+        notify::is_waiting(self.listener.as_fd(), call.id)
     }
 }

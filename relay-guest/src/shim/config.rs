@@ -31,7 +31,7 @@ pub struct ForwardConfig {
     /// Name of the abstract socket for `nova-shim exec`.
     #[serde(default = "default_socket")]
     pub socket: String,
-    /// Milliseconds in which a call is answered, with a refusal if the node says nothing.
+    /// Milliseconds to wait for the node's verdict before a call is denied.
     #[serde(default = "default_answer_ms")]
     pub answer_ms: u64,
 }

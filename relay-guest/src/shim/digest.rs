@@ -1,25 +1,25 @@
 //! SHA-256 of the app's files. A file that no app can write is read once as long as nothing about it changes, others are read for each
 //! call: what an app has mapped it can change without a new time. Few are read at a time.
+//!
+//! Calls that queue for the same file share one read. That read starts after all of them were made, so it is as fresh as their own.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::spawn_blocking;
 
 /// Files that are read at a time. Others wait, and so do only starts of programs that are not known yet.
 const READERS: usize = 2;
 /// Longest file that is read, in bytes: a file of holes must not keep a reader for ever.
 const LONGEST: u64 = 2 << 30;
-/// The same for a file that is read for each call: that must be over before the call's time is.
-const LONGEST_EACH_TIME: u64 = 256 << 20;
 /// Group or others may write. With an access control list, anybody that it names.
 const OTHERS_WRITE: u32 = 0o022;
 /// Files that are remembered.
@@ -40,10 +40,15 @@ struct Key {
     is_fixed: bool,
 }
 
+/// The result of a read that several calls share.
+type SharedDigest = OnceCell<Option<[u8; 32]>>;
+
 /// What is known of files.
 #[derive(Debug, Clone)]
 pub(super) struct Digests {
     known: Arc<Mutex<HashMap<Key, [u8; 32]>>>,
+    /// Reads that have not started yet.
+    queued: Arc<Mutex<HashMap<Key, Weak<SharedDigest>>>>,
     readers: Arc<Semaphore>,
     /// Whether an app can write what is root's.
     has_root: Arc<AtomicBool>,
@@ -52,7 +57,12 @@ pub(super) struct Digests {
 impl Digests {
     /// Nothing is known yet.
     pub(super) fn new() -> Self {
-        Self { known: Arc::default(), readers: Arc::new(Semaphore::new(READERS)), has_root: Arc::default() }
+        Self {
+            known: Arc::default(),
+            queued: Arc::default(),
+            readers: Arc::new(Semaphore::new(READERS)),
+            has_root: Arc::default(),
+        }
     }
 
     /// From now on files of root are not safe from every app.
@@ -67,7 +77,22 @@ impl Digests {
         if let Some(known) = self.get(&key) {
             return Some(known);
         }
+        let shared = self.enqueue(key);
+        *shared.get_or_init(|| self.read_in_turn(file, key)).await
+    }
+
+    fn enqueue(&self, key: Key) -> Arc<SharedDigest> {
+        let mut queued = lock(&self.queued);
+        queued.retain(|_, shared| shared.strong_count() > 0);
+        let shared = queued.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        queued.insert(key, Arc::downgrade(&shared));
+        shared
+    }
+
+    async fn read_in_turn(&self, file: File, key: Key) -> Option<[u8; 32]> {
         let place = Arc::clone(&self.readers).acquire_owned().await.ok()?;
+        // A later call needs a read of its own: the app may change bytes that this one has passed.
+        lock(&self.queued).remove(&key);
         let digests = self.clone();
         let read = move || {
             let digest = digests.get(&key).or_else(|| digests.read(file, key));
@@ -86,7 +111,7 @@ impl Digests {
     }
 
     fn get(&self, key: &Key) -> Option<[u8; 32]> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(key).copied()
+        lock(&self.known).get(key).copied()
     }
 
     fn read(&self, file: File, key: Key) -> Option<[u8; 32]> {
@@ -95,7 +120,7 @@ impl Digests {
             return None;
         }
         if key.is_fixed && key.is_settled() {
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = lock(&self.known);
             if known.len() >= KNOWN_MAX {
                 known.clear();
             }
@@ -124,10 +149,13 @@ impl Key {
     }
 }
 
+fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
+    map.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Reads no more than the file's size: files of /proc have none, and reading some of them never ends.
 fn hash(file: &File, key: &Key) -> io::Result<[u8; 32]> {
-    let longest = if key.is_fixed { LONGEST } else { LONGEST_EACH_TIME };
-    if key.size > longest {
+    if key.size > LONGEST {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     let (mut hasher, mut buffer, mut rest) = (Sha256::new(), vec![0; 128 * 1024], file.take(key.size));
@@ -142,8 +170,11 @@ fn hash(file: &File, key: &Key) -> io::Result<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use std::fs::Permissions;
+    use std::io::Write;
     use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
+
+    use futures_util::future::join_all;
 
     use super::*;
 
@@ -194,11 +225,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_takes_long_to_read_each_time_is_not_read() {
+    async fn rejects_oversized_file() {
         let file = tempfile::NamedTempFile::new().expect("a file");
+        file.as_file().set_len(LONGEST + 1).expect("a hole");
+        assert_eq!(Digests::new().of(file.reopen().expect("open")).await, None);
+    }
+
+    #[tokio::test]
+    async fn shares_only_reads_that_have_not_started() {
+        let mut file = tempfile::NamedTempFile::new().expect("a file");
+        file.write_all(b"text").expect("written");
         let digests = Digests::new();
         digests.distrust_root();
-        file.as_file().set_len(LONGEST_EACH_TIME + 1).expect("a hole");
-        assert_eq!(digests.of(file.reopen().expect("open")).await, None);
+        // Clones share the file offset, so a second read would find no bytes.
+        let opened = file.reopen().expect("open");
+        let busy = digests.readers.acquire_many(READERS as u32).await.expect("permits");
+        let queued = join_all((0..8).map(|_| digests.of(opened.try_clone().expect("a clone"))));
+        let key = Key::of(&opened, false).expect("a key");
+        let first = digests.enqueue(key);
+        let (results, ()) = tokio::join!(biased; queued, async { drop(busy) });
+        assert_eq!(results, [Some(Sha256::digest("text").into()); 8]);
+        assert!(first.initialized() && !digests.enqueue(key).initialized());
     }
 }

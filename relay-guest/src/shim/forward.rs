@@ -36,6 +36,8 @@ const EXEC_DEADLINE: Duration = Duration::from_secs(10);
 const PLAN_DEADLINE: Duration = Duration::from_secs(10);
 /// After a failed accept, so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// For reporting the last denials at shutdown. It is shorter than nova-init's grace period.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);
 /// What the kernel calls a listener.
 const LISTENER: &str = "anon_inode:seccomp notify";
 /// Fewest and most descriptors for the apps of one user that run, whatever the limit is.
@@ -97,10 +99,10 @@ impl Forwarder {
         Ok(Self { listener, node, desk: Arc::new(desk), slots, closer })
     }
 
-    /// Serves for ever. Dropping it closes all listeners: whatever the apps ask for then fails.
-    pub async fn serve(self) -> Infallible {
+    /// Serves until `shutdown` resolves, then closes all listeners and reports the remaining denials. Calls of apps fail from then on.
+    pub async fn serve(self, shutdown: impl Future) {
         let Self { listener, node, desk, slots, closer } = self;
-        let (_held, dropped) = oneshot::channel::<()>();
+        let (held, dropped) = oneshot::channel::<()>();
         let (runtime, asked) = (Handle::current(), Arc::clone(&node));
         let accepting = async move {
             tokio::select! {
@@ -111,7 +113,20 @@ impl Forwarder {
         };
         // In an ordinary thread: with the priority of this one, a flood would be accepted faster than it is closed.
         spawn_blocking(move || runtime.block_on(accepting));
-        node.keep(slots).await
+        let stop = async {
+            shutdown.await;
+            drop(held);
+            if timeout(FLUSH_TIMEOUT, node.flush()).await.is_err() {
+                tracing::error!(
+                    count = node.unreported(),
+                    "denials were not logged: the syscall supervisor is unreachable"
+                );
+            }
+        };
+        tokio::select! {
+            never = node.keep(slots) => match never {},
+            () = stop => {}
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Calls that fail here whatever the node says. The kernel's filter and the node refuse them too.
 
-use nova_proto::syscalls::never::{self, REFUSED, X32};
+use nova_proto::syscalls::never::{self, ABSENT, REFUSED, X32};
 
 use super::sys::notify::{ARCH, Waiting};
 
@@ -8,7 +8,7 @@ use super::sys::notify::{ARCH, Waiting};
 pub(super) fn refusal(call: &Waiting) -> Option<u16> {
     // No number of an architecture of ours is so high: x32 calls have the architecture of all others.
     let is_foreign = call.arch != ARCH || call.number >= X32;
-    if is_foreign { Some(REFUSED) } else { never::refusal(call.arch, call.number, &call.registers) }
+    if is_foreign { Some(ABSENT) } else { never::refusal(call.arch, call.number, &call.registers) }
 }
 
 /// An error's number as answers carry it.
@@ -42,8 +42,8 @@ mod tests {
             assert_eq!(refused(ARCH, number, registers), Some(1), "{number}");
             assert_eq!(refused(ARCH, number, none), None, "{number}: the node decides");
         }
-        assert_eq!(refused(0x4000_0003, libc::SYS_getpid, none), Some(1), "another architecture");
-        assert_eq!(refused(ARCH, libc::SYS_getpid | 0x4000_0000, none), Some(1), "x32");
+        assert_eq!(refused(0x4000_0003, libc::SYS_getpid, none), Some(38), "another architecture");
+        assert_eq!(refused(ARCH, libc::SYS_getpid | 0x4000_0000, none), Some(38), "x32");
         assert_eq!(refused(ARCH, libc::SYS_execve, none), None);
     }
 }

@@ -11,7 +11,7 @@ use nova_proto::hello::Kind;
 use nova_proto::syscalls::{Answer, Call, Question, READS_LOADERS};
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, interval_at, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::socket::read_message;
 use super::sys::notify::ARCH;
@@ -22,16 +22,20 @@ use crate::relay::stream::Stream;
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// A connection that lives this long has somebody behind it: an emulated muxer accepts first and closes when it finds nobody.
 const SETTLE: Duration = Duration::from_millis(200);
-/// Between two reports of calls that were refused here.
-const TELL_EVERY: Duration = Duration::from_secs(1);
-/// Calls in one report; others are not counted.
-const TOLD_MAX: usize = 64;
+/// Distinct calls that are counted separately while the node is away. Further ones are counted as [`OTHER_CALL`].
+const MAX_REFUSED: usize = 1024;
+/// Not the number of any syscall.
+const OTHER_CALL: u32 = u32::MAX;
+/// How often [`Node::flush`] checks for unsent reports.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The node as this guest sees it.
 #[derive(Debug)]
 pub(super) struct Node {
     state: Mutex<State>,
     asked: Notify,
+    /// Cuts the reconnect backoff short.
+    redial: Notify,
 }
 
 #[derive(Debug)]
@@ -51,9 +55,11 @@ struct State {
 /// A call that got no word of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Refused {
+    /// `AUDIT_ARCH_*`
+    pub(super) arch: u32,
     /// Its number.
     pub(super) number: u32,
-    /// Whether the node was asked. Otherwise the call is never allowed, or what it starts cannot be looked at.
+    /// Whether the node could have allowed it. Otherwise the call is never allowed, or what it starts cannot be looked at.
     pub(super) is_unanswered: bool,
 }
 
@@ -86,7 +92,7 @@ impl Node {
             gone: Some(Instant::now()),
             refused: BTreeMap::new(),
         };
-        Self { state: Mutex::new(state), asked: Notify::new() }
+        Self { state: Mutex::new(state), asked: Notify::new(), redial: Notify::new() }
     }
 
     /// Asks, and waits for the answer no longer than `limit`. A node that has been away for that long is not waited for at all.
@@ -106,12 +112,26 @@ impl Node {
         answer.ok()?.ok()
     }
 
-    /// Counts such a call.
+    /// Counts such a call, and reports it as soon as the node is connected.
     pub(super) fn count(&self, call: Refused) {
         let refused = &mut self.state().refused;
-        if refused.len() < TOLD_MAX || refused.contains_key(&call) {
-            *refused.entry(call).or_default() += 1;
+        let has_room = refused.len() < MAX_REFUSED || refused.contains_key(&call);
+        let call = if has_room { call } else { Refused { arch: ARCH, number: OTHER_CALL, ..call } };
+        *refused.entry(call).or_default() += 1;
+        self.asked.notify_one();
+    }
+
+    /// Waits until [`Self::keep`] has sent all counted calls.
+    pub(super) async fn flush(&self) {
+        self.redial.notify_one();
+        while self.unreported() > 0 {
+            sleep(FLUSH_POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the number of counted calls that have not been sent.
+    pub(super) fn unreported(&self) -> u64 {
+        self.state().refused.values().sum()
     }
 
     /// Keeps the connection open, for ever.
@@ -130,7 +150,7 @@ impl Node {
                 tracing::warn!("the syscall supervisor of the node is gone, dialling again");
                 backoff = BACKOFF.0;
             }
-            sleep(backoff).await;
+            let _ = timeout(backoff, self.redial.notified()).await;
             backoff = (backoff * 2).min(BACKOFF.1);
         }
     }
@@ -141,6 +161,7 @@ impl Node {
         let settle = async {
             sleep(SETTLE).await;
             self.state().gone = None;
+            self.asked.notify_one();
             tracing::info!("the syscall supervisor of the node is there");
             std::future::pending::<()>().await
         };
@@ -160,7 +181,9 @@ impl Node {
             };
             let (Answer::Plan { id, .. } | Answer::NoPlan { id, .. } | Answer::Verdict { id, .. }) = &answer;
             let mut state = self.state();
-            state.gone = None;
+            if state.gone.take().is_some() {
+                self.asked.notify_one();
+            }
             state.reads_loaders |= answer == READS_LOADERS;
             if let Some(waiting) = state.waiting.remove(id) {
                 // Who asked may have stopped waiting just now.
@@ -170,20 +193,18 @@ impl Node {
     }
 
     async fn write(&self, mut to: WriteHalf<Stream>) {
-        // Not at once: before a connection has settled, what is told may reach nobody.
-        let mut tell = interval_at(Instant::now() + TELL_EVERY, TELL_EVERY);
         loop {
             while let Some(message) = self.next_message() {
                 if to.write_all(&message).await.is_err() {
                     return;
                 }
             }
-            tokio::select! {
-                () = self.asked.notified() => {}
-                _ = tell.tick() => if self.tell(&mut to).await.is_err() {
-                    return;
-                },
+            // Reports are not acknowledged, so they wait until the node is known to be behind this connection.
+            let is_connected = self.state().gone.is_none();
+            if is_connected && self.tell(&mut to).await.is_err() {
+                return;
             }
+            self.asked.notified().await;
         }
     }
 
@@ -191,8 +212,8 @@ impl Node {
     async fn tell(&self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let refused = self.state().refused.clone();
         for (call, count) in refused {
-            let Refused { number, is_unanswered } = call;
-            let told = Question::Refused { arch: ARCH, number, is_unanswered, count };
+            let Refused { arch, number, is_unanswered } = call;
+            let told = Question::Refused { arch, number, is_unanswered, count };
             to.write_all(&told.encode()).await?;
             self.state().forget(call, count);
         }
@@ -264,10 +285,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn counts_every_call_in_bounded_memory() {
+        let node = Node::new();
+        (0..5000).for_each(|number| node.count(Refused { arch: ARCH, number, is_unanswered: true }));
+        assert_eq!(node.unreported(), 5000);
+        assert_eq!(node.state().refused.len(), MAX_REFUSED + 1);
+    }
+
     #[tokio::test]
     async fn what_could_not_be_told_is_told_on_the_next_connection() {
         let node = Node::new();
-        let calls = [1, 2].map(|number| Refused { number, is_unanswered: true });
+        let calls = [1, 2].map(|number| Refused { arch: ARCH, number, is_unanswered: true });
         calls.into_iter().for_each(|call| node.count(call));
         let length = Question::Refused { arch: ARCH, number: 1, is_unanswered: true, count: 1 }.encode().len();
         // Room for the first one alone; then the connection ends.

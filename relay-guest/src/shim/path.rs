@@ -1,16 +1,17 @@
-//! Finds a file as a thread of the app does: in its root, from its folder, in its mount namespace. Each name is opened by itself and
-//! without following it, so that nothing leads out of that root but the links of `/proc` that would lead the app there too.
+//! Resolves a path as the kernel does for a thread of the app: with that thread's root, working directory, descriptor table and mount
+//! namespace (`path_resolution(7)`). Components are opened one by one with `O_NOFOLLOW`, because the kernel would resolve an absolute
+//! symlink or `/proc/self` for the forwarder. Only magic links are left to the kernel: their target does not depend on the caller.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::fs::{
-    CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fstat, fstatfs, open, openat, openat2,
-    readlinkat,
+    AtFlags, CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, StatxFlags, fstat, fstatfs, open,
+    openat, openat2, readlinkat, statx,
 };
 use rustix::io::Errno;
 
-use super::permission::is_closed;
+use super::permission::{is_closed, status, status_field};
 
 /// Links in one path; the kernel's limit.
 const LINKS_MAX: usize = 40;
@@ -59,7 +60,7 @@ impl View {
         push_names(&mut names, path);
         let mut links = 0;
         while let Some(name) = names.pop() {
-            if name == b".." && is_same(&at, &self.root)? {
+            if name == b".." && is_same(&at, &self.root)? && mount_id(&at)? == mount_id(&self.root)? {
                 continue;
             }
             let next = self.look_up(&at, &name)?;
@@ -116,17 +117,35 @@ impl View {
 
     /// Where the link `name` in the folder `at` leads; `link` is itself.
     fn target(&self, at: &OwnedFd, name: &[u8], link: &OwnedFd) -> Result<Target, Errno> {
-        let is_of_proc = fstatfs(link)?.f_type == PROC_SUPER_MAGIC;
-        if is_of_proc && matches!(name, b"self" | b"thread-self") {
-            // For us it would be our own process.
-            return step(&self.thread, ".", OFlags::empty()).map(Target::There);
+        if fstatfs(link)?.f_type == PROC_SUPER_MAGIC {
+            if matches!(name, b"self" | b"thread-self") {
+                // `self` is the thread group leader, whose descriptors, root and working directory can differ from the thread's.
+                let (leader, thread) = self.ids_in(at).ok_or(Errno::NOENT)?;
+                let path = if name == b"self" { leader } else { format!("{leader}/task/{thread}") };
+                return Ok(Target::Path(path.into_bytes()));
+            }
+            let probe = openat2(at, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_MAGICLINKS);
+            if matches!(probe, Err(Errno::LOOP)) {
+                return step(at, name, OFlags::empty()).map(Target::There);
+            }
         }
-        let path = readlinkat(link, "", Vec::<u8>::new())?.into_bytes();
-        // Others of /proc only look like a path: `exe`, `fd/7`, `root`. The kernel knows where they lead.
-        if is_of_proc && !path.starts_with(b"self/") {
-            return step(at, name, OFlags::empty()).map(Target::There);
-        }
-        Ok(Target::Path(path))
+        Ok(Target::Path(readlinkat(link, "", Vec::<u8>::new())?.into_bytes()))
+    }
+
+    /// Returns the thread's group id and thread id in the PID namespace that the procfs mount `proc` shows, if it is visible there.
+    fn ids_in(&self, proc: &OwnedFd) -> Option<(String, String)> {
+        // The innermost PID namespace and the id in it identify a thread across procfs mounts.
+        let identity = |thread: &OwnedFd| {
+            let namespace = fstat(step(thread, "ns/pid", OFlags::empty()).ok()?).ok()?.st_ino;
+            Some((namespace, status_field(&status(thread)?, "NSpid:")?.last()?.to_owned()))
+        };
+        let (own, status) = (identity(&self.thread)?, status(&self.thread)?);
+        let mut levels = status_field(&status, "NStgid:")?.zip(status_field(&status, "NSpid:")?);
+        let (leader, thread) = levels.find(|(leader, thread)| {
+            let candidate = step(proc, format!("{leader}/task/{thread}"), OFlags::DIRECTORY);
+            candidate.is_ok_and(|candidate| identity(&candidate).as_ref() == Some(&own))
+        })?;
+        Some((leader.to_owned(), thread.to_owned()))
     }
 }
 
@@ -141,8 +160,17 @@ fn step(at: &OwnedFd, name: impl rustix::path::Arg, more: OFlags) -> Result<Owne
 
 /// Adds the names of a path so that its first is taken next.
 fn push_names(names: &mut Vec<Vec<u8>>, path: &[u8]) {
-    let parts = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
+    // As for the kernel, a trailing slash requires a directory.
+    if path.ends_with(b"/") {
+        names.push(b".".to_vec());
+    }
+    let parts = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
     names.extend(parts.rev().map(<[u8]>::to_vec));
+}
+
+/// Distinguishes the root from a bind mount of it, where `..` leads to the parent of the mount point.
+fn mount_id(file: &OwnedFd) -> Result<u64, Errno> {
+    Ok(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
 }
 
 fn is_same(one: &OwnedFd, other: &OwnedFd) -> Result<bool, Errno> {
@@ -195,6 +223,38 @@ mod tests {
             view.open(CURRENT, absolute.as_os_str().as_encoded_bytes(), false).expect_err("a link"),
             Errno::LOOP
         );
+    }
+
+    #[test]
+    fn agrees_with_kernel_in_second_thread() {
+        let compare = || {
+            let view = View::of(rustix::thread::gettid().as_raw_pid().cast_unsigned()).expect("the thread's view");
+            for path in [
+                "/proc/self",
+                "/proc/self/..",
+                "/proc/self/task",
+                "/proc/self/root/proc/self/fd",
+                "/proc/thread-self",
+                "/proc/thread-self/..",
+                "/proc/thread-self/../../fd",
+                "/proc/thread-self/cwd/..",
+                "/proc/mounts",
+                "/proc/net/..",
+                "/dev/fd/..",
+                "/bin/sh/",
+                "/bin/sh/.",
+                "/bin/sh/..",
+                "/proc/self/exe/",
+                "/../bin//./sh",
+            ] {
+                let kernel = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+                match (view.open(CURRENT, path.as_bytes(), true), kernel) {
+                    (Ok(ours), Ok(kernel)) => assert_eq!(is_same(&ours, &kernel), Ok(true), "{path}"),
+                    (ours, kernel) => assert_eq!(ours.err(), kernel.err(), "{path}"),
+                }
+            }
+        };
+        std::thread::spawn(compare).join().expect("no difference");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::OwnedFd;
+use std::str::SplitWhitespace;
 
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr, openat};
 use rustix::thread::CapabilitySet;
@@ -22,7 +23,8 @@ pub(super) fn is_closed(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
     !has_acl && !is_of_proc && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
 }
 
-fn status(thread: &OwnedFd) -> Option<String> {
+/// Reads `status` in a thread's procfs directory.
+pub(super) fn status(thread: &OwnedFd) -> Option<String> {
     let file = openat(thread, "status", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let mut bytes = Vec::new();
     File::from(file).read_to_end(&mut bytes).ok()?;
@@ -30,8 +32,13 @@ fn status(thread: &OwnedFd) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// Returns the values on the line of a `status` file that starts with `name`.
+pub(super) fn status_field<'a>(status: &'a str, name: &str) -> Option<SplitWhitespace<'a>> {
+    status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_whitespace)
+}
+
 fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_whitespace);
+    let field = |name: &str| status_field(status, name);
     let capabilities = CapabilitySet::from_bits_retain(u64::from_str_radix(field("CapEff:")?.next()?, 16).ok()?);
     if capabilities.intersects(CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH) {
         return Some(true);

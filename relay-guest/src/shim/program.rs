@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use nix::libc::{self, c_long};
-use nova_proto::syscalls::{ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, FILES_MAX, TEXT_MAX};
+use nova_proto::syscalls::{ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, FILES_MAX, TEXT_MAX, TRUNCATED, truncate_arguments};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 
@@ -98,17 +98,19 @@ pub(super) fn find(call: &Waiting) -> Result<Found, Errno> {
     Err(Errno::LOOP)
 }
 
-/// The first arguments, in all no more bytes than may be told.
+/// Reads the argument vector, truncated to the limits of the protocol.
 fn arguments(memory: &mut Memory, list: u64) -> io::Result<Vec<Vec<u8>>> {
     if list == 0 {
         return Ok(Vec::new());
     }
-    let (mut arguments, mut rest) = (Vec::new(), ARGUMENT_BYTES_MAX);
-    for pointer in memory.pointers(list, ARGUMENTS_MAX)? {
-        let argument = memory.text(pointer, rest)?;
-        rest -= argument.len();
-        arguments.push(argument);
+    let pointers = memory.pointers(list, ARGUMENTS_MAX + 1)?;
+    let read = |pointer| memory.text(pointer, ARGUMENT_BYTES_MAX + 1);
+    let mut arguments = pointers.into_iter().map(read).collect::<io::Result<Vec<_>>>()?;
+    if arguments.len() > ARGUMENTS_MAX {
+        arguments.truncate(ARGUMENTS_MAX - 1);
+        arguments.push(TRUNCATED.to_vec());
     }
+    truncate_arguments(&mut arguments, ARGUMENT_BYTES_MAX);
     Ok(arguments)
 }
 
@@ -136,7 +138,8 @@ fn named_interpreter(first_bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = first_bytes.strip_prefix(b"#!")?;
     let is_cut = first_bytes.len() == FIRST_BYTES && !rest.contains(&b'\n');
     let line = rest.split(|byte| *byte == b'\n').next()?;
-    let name = line.trim_ascii_start();
+    // Not `trim_ascii_start`: for the kernel, a carriage return or form feed is part of the name.
+    let name = &line[line.iter().position(|byte| !matches!(byte, b' ' | b'\t'))?..];
     let end = name.iter().position(|byte| matches!(byte, b' ' | b'\t' | 0));
     if is_cut && end.is_none() {
         return None;
@@ -166,6 +169,8 @@ mod tests {
             ("#!/bin/sh\nrest", Some("/bin/sh")),
             ("#! \t/bin/sh -e x\n", Some("/bin/sh")),
             ("#!interp", Some("interp")),
+            ("#!\r/bin/sh\n", Some("\r/bin/sh")),
+            ("#! \x0c/bin/sh\r\n", Some("\x0c/bin/sh\r")),
             ("#!\n/bin/sh", None),
             ("# !/bin/sh\n", None),
             ("\x7fELF", None),
@@ -217,6 +222,17 @@ mod tests {
             assert_eq!(execveat(name, 0).expect("found").files[0].0, run, "{name:?}");
         }
         assert_eq!(execveat(c"link", libc::AT_SYMLINK_NOFOLLOW).expect_err("a link"), Errno::LOOP);
+    }
+
+    #[test]
+    fn marks_truncated_and_omitted_arguments() {
+        let long = vec![b'x'; 2 * ARGUMENT_BYTES_MAX];
+        let found = execve(b"/bin/sh", &[&long, b"-c", b"id"]).expect("found").arguments;
+        assert!(found[0].starts_with(b"xxx") && found[0].ends_with(TRUNCATED));
+        assert_eq!(found[1..], [b"-c", b"id"]);
+        assert_eq!(found.concat().len(), ARGUMENT_BYTES_MAX);
+        let found = execve(b"/bin/sh", &[&b"x"[..]; ARGUMENTS_MAX + 1]).expect("found").arguments;
+        assert_eq!((found.len(), found[ARGUMENTS_MAX - 1].as_slice()), (ARGUMENTS_MAX, TRUNCATED));
     }
 
     #[test]

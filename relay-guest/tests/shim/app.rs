@@ -9,7 +9,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use nix::unistd::{Pid, getsid};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{Pid, chdir, execv, getsid};
 
 use super::sys;
 use super::world::own_program;
@@ -78,6 +79,8 @@ fn serve_commands() {
         let done = match what {
             "session" => getsid(Some(Pid::this())).map(drop),
             "mount" => mount(None::<&str>, "/no/such/folder", None::<&str>, MsFlags::MS_BIND, None::<&str>),
+            "x32" => sys::x32_getpid(),
+            "start-in-thread" => start_in_thread(path),
             "listen" => sys::listen(),
             "start" => sys::start(&shared(path)),
             "read" => File::open(path).map(drop).map_err(|error| number(&error)),
@@ -121,6 +124,16 @@ fn flip(path: &str) -> Result<(), Errno> {
         flipping.join().expect("no panic");
         started
     })
+}
+
+/// Execs `path` in a thread whose working directory is `thread`, below that of the thread group leader.
+fn start_in_thread(path: &str) -> Result<(), Errno> {
+    let exec = || {
+        unshare(CloneFlags::CLONE_FS)?;
+        chdir("thread")?;
+        execv(&CString::new(path).expect("no zero"), &[c"program"]).map(drop)
+    };
+    std::thread::scope(|scope| scope.spawn(exec).join().expect("no panic"))
 }
 
 /// A copy of a program that no folder names.

@@ -27,10 +27,10 @@ pub(crate) fn filter() -> Vec<u8> {
     let mut rows = vec![
         row(LOAD, 0, 0, 4),
         row(IS, 1, 0, ARCH),
-        row(RETURN, 0, 0, libc::SECCOMP_RET_KILL_PROCESS),
+        row(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF),
         row(LOAD, 0, 0, 0),
         row(IS_FROM, 0, 1, X32),
-        row(RETURN, 0, 0, libc::SECCOMP_RET_KILL_PROCESS),
+        row(RETURN, 0, 0, libc::SECCOMP_RET_USER_NOTIF),
     ];
     for (call, argument, test, value) in
         [(libc::SYS_seccomp, 1, HAS, NEW_LISTENER), (libc::SYS_socket, 0, IS, AF_VSOCK)]

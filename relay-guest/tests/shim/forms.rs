@@ -4,8 +4,9 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use super::world::World;
-use super::{copy_program, node, starts, write_script};
+use super::app::App;
+use super::world::{World, own_program};
+use super::{EPERM, copy_program, node, starts, write_script};
 
 /// Where the dynamic loader may be, by architecture.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
@@ -102,4 +103,52 @@ fn with_loader(usual: &str, other: &str) -> Vec<u8> {
     program[at..at + usual.len()].fill(0);
     program[at..at + other.len()].copy_from_slice(other.as_bytes());
     program
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn resolves_proc_self_to_thread_group_leader() {
+    let world = World::new();
+    for directory in ["thread", "proc"] {
+        fs::create_dir(world.path(directory)).expect("a directory");
+    }
+    for program in ["run", "thread/run"] {
+        copy_program("/bin/true", world.path(program));
+    }
+    let program = own_program();
+    world.node.allow(&program);
+    // `proc` shows the app's own PID namespace, and `/proc` the forwarder's.
+    let mut command = world.command_in_namespaces(&["--pid", "--kill-child"], "-t proc proc proc", &[&program]);
+    command.current_dir(world.path(""));
+    let mut app = App::start(command);
+    for (path, expected) in [
+        ("./run", "thread/run"),
+        ("/proc/self/cwd/run", "run"),
+        ("/proc/thread-self/cwd/run", "thread/run"),
+        ("/proc/thread-self/../../cwd/run", "run"),
+        ("/dev/fd/../cwd/run", "run"),
+        ("/proc/net/../cwd/run", "run"),
+        ("../proc/self/cwd/run", "run"),
+        ("../proc/self/../1/cwd/run", "run"),
+        ("../proc/thread-self/cwd/run", "thread/run"),
+    ] {
+        assert_eq!(app.ask(&format!("start-in-thread {path}")), EPERM, "{path}");
+        let start = starts(&world).pop().expect("a start");
+        assert_eq!(start.files[0].path, node::canonical(world.path(expected)), "{path}");
+    }
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn dot_dot_leaves_bind_mount_of_root() {
+    let world = World::new();
+    for directory in ["root", "bin"] {
+        fs::create_dir(world.path(directory)).expect("a directory");
+    }
+    copy_program("/bin/true", world.path("bin/true"));
+    world.node.allow("/bin/true");
+    let path = world.path("root/../bin/true").display().to_string();
+    let output = world.command_with_mount("--rbind / root", &[&path]).output().expect("unshare starts");
+    assert_eq!(output.status.code(), Some(126), "{output:?}");
+    assert_eq!(starts(&world).pop().expect("a start").files[0].path, node::canonical(world.path("bin/true")));
 }

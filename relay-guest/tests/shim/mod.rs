@@ -350,20 +350,37 @@ fn the_node_hears_of_a_start_that_the_guest_refuses_because_it_cannot_look_at_th
     symlink("loop", world.path("loop")).expect("a link");
     assert_eq!(app.ask(&format!("start {}", world.path("loop").display())), nix::libc::ELOOP);
     let number = u32::try_from(nix::libc::SYS_execve).expect("a number");
-    eventually("the node is told", || (!world.node.refused().is_empty()).then_some(()));
-    assert_eq!(world.node.refused(), [(number, false, 1)], "what a search along PATH meets is no refusal");
+    let calls = world.node.calls();
+    let uninspected = calls.iter().filter(|call| call.number == number && call.start.is_none());
+    assert_eq!(uninspected.count(), 1, "a search along PATH causes no denials");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn what_is_never_allowed_is_refused_without_a_question_and_told_later() {
+fn reports_forbidden_syscall_before_failing_it() {
+    // This node allows every call.
     let world = World::new();
-    world.node.allow_all();
     let mut app = world.app();
-    assert_eq!((app.ask("mount"), app.ask("listen")), (EPERM, EPERM));
-    for call in [nix::libc::SYS_mount, nix::libc::SYS_seccomp] {
-        let number = u32::try_from(call).expect("a number");
-        eventually("the node is told", || world.node.refused().contains(&(number, false, 1)).then_some(()));
-        assert!(world.node.calls().iter().all(|call| call.number != number), "it was asked about it");
+    let x32 = nix::libc::SYS_getpid | 0x4000_0000;
+    for (command, call, errno) in
+        [("mount", nix::libc::SYS_mount, EPERM), ("listen", nix::libc::SYS_seccomp, EPERM), ("x32", x32, ENOSYS)]
+    {
+        assert_eq!(app.ask(command), errno, "{command}");
+        assert_eq!(world.node.calls().pop().map(|call| call.number.into()), Some(call), "{command}");
     }
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces"]
+fn flushes_denials_on_sigterm() {
+    let world = World::new();
+    let mut app = world.app();
+    assert_eq!(app.ask("session"), 0);
+    world.node.stop();
+    assert_eq!(app.ask("mount"), EPERM);
+    // The forwarder is now in its longest reconnect backoff.
+    world.node.start();
+    world.terminate_forwarder();
+    let number = u32::try_from(nix::libc::SYS_mount).expect("a number");
+    eventually("the node has the report", || (world.node.refused() == [(number, false, 1)]).then_some(()));
 }

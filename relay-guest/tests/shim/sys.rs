@@ -90,6 +90,12 @@ pub(crate) fn listen() -> Result<(), Errno> {
     Errno::result(made).map(drop)
 }
 
+/// Calls `getpid` through the x32 ABI.
+pub(crate) fn x32_getpid() -> Result<(), Errno> {
+    // SAFETY: the call has no arguments and touches no memory.
+    Errno::result(unsafe { libc::syscall(libc::SYS_getpid | 0x4000_0000) }).map(drop)
+}
+
 /// The exit code of a child.
 fn wait(pid: c_int) -> c_int {
     let mut status = 0;

@@ -87,9 +87,14 @@ impl World {
 
     /// `nova-shim exec` of a command where `mount` was called with these arguments in the world's folder, which only the command sees.
     pub(crate) fn command_with_mount(&self, mount: &str, command: &[&str]) -> Command {
+        self.command_in_namespaces(&[], mount, command)
+    }
+
+    /// Like [`Self::command_with_mount`], with further options for `unshare`.
+    pub(crate) fn command_in_namespaces(&self, options: &[&str], mount: &str, command: &[&str]) -> Command {
         let script = format!("(cd \"$0\" && mount {mount}) && exec \"$@\"");
         let mut apart = command_in(self.users.as_ref(), Path::new("unshare"));
-        apart.args(["-Urm", "sh", "-c", &script]).arg(self.dir.path());
+        apart.args(options).args(["-Urm", "sh", "-c", &script]).arg(self.dir.path());
         apart.args([SHIM, "exec", "--socket", &self.socket, "--"]).args(command);
         apart
     }
@@ -160,6 +165,12 @@ impl World {
     pub(crate) fn pin_forwarder(&self, core: &str) {
         let pinned = Command::new("taskset").args(["-apc", core, &self.forwarder.borrow().id().to_string()]).output();
         assert!(pinned.expect("taskset starts").status.success());
+    }
+
+    pub(crate) fn terminate_forwarder(&self) {
+        let mut forwarder = self.forwarder.borrow_mut();
+        kill(Pid::from_raw(forwarder.id().cast_signed()), Signal::SIGTERM).expect("signalled");
+        assert!(forwarder.wait().expect("ended").success());
     }
 
     pub(crate) fn kill_forwarder(&self) {

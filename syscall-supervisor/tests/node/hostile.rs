@@ -118,3 +118,36 @@ fn a_second_connection_takes_the_place_of_the_first_once_it_has_the_token() {
     assert_eq!(second.call(GETPID), EPERM);
     assert!(first.is_closed());
 }
+
+#[test]
+fn logs_denials_after_allowed_flood() {
+    let world = World::new(Setting { audit: "bytes_per_hour = 65536", ..Setting::default() });
+    world.approve("a", 1, &["getpid"]);
+    let mut guest = world.guest(A);
+    let mut flood = |path: &str, errno| {
+        for number in 0..200 {
+            let arguments = vec![format!("{number:01000}").into_bytes()];
+            assert_eq!(guest.start(Start { arguments, ..super::program(path, 9) }), errno);
+        }
+    };
+    flood("/bin/app", 0);
+    world.line(&["left_out", "\"allow\""]);
+    flood("/bin/other", EPERM);
+    world.line(&["program_not_listed"]);
+    until("every denial has a line or is in a summary", || {
+        world.lines(&["\"deny\""]).iter().filter_map(|line| line["count"].as_u64()).sum::<u64>() == 200
+    });
+    world.line(&["left_out", "\"deny\""]);
+}
+
+#[test]
+fn logs_denials_of_guest_that_stopped_reading() {
+    let world = World::new(Setting::default());
+    let mut guest = world.guest(A);
+    guest.stream.shutdown(std::net::Shutdown::Read).expect("shut down");
+    let mut messages: Vec<u8> = (0..10).flat_map(|_| guest.question(GETPID, None).encode()).collect();
+    messages.extend(Question::Refused { arch: X86_64, number: SYSLOG, is_unanswered: true, count: 1 }.encode());
+    guest.stream.write_all(&messages).expect("written");
+    drop(guest);
+    assert_eq!(world.line(&["\"unanswered\""])["call"], "syslog");
+}
