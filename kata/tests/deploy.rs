@@ -56,6 +56,18 @@ fn a_node_that_is_set_up_as_documented_gets_pods_and_these_have_a_seccomp_profil
     assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("\n   seccompDefault: true\n"));
 }
 
+#[test]
+fn socket_rule_denies_vsock_with_any_high_bits() {
+    let text = fs::read_to_string(deploy().join("seccomp-socket.json")).expect("the rule");
+    let rule: Value = serde_json::from_str(&text).expect("JSON");
+    let arg = &rule["args"][0];
+    assert!(arg["index"] == 0 && arg["op"] == "SCMP_CMP_MASKED_EQ", "{arg}");
+    let allows = |family: u64| arg["valueTwo"] == family & arg["value"].as_u64().expect("a mask");
+    for high in [0, 1 << 32, u64::MAX << 32] {
+        assert_eq!([1, 2, 10, 16, 40].map(|family| allows(high | family)), [true, true, true, true, false]);
+    }
+}
+
 /// Adds programs to a file system whose first program is a link to this.
 fn add(root: &Path, init: &str) -> Output {
     let programs = root.join("programs");
