@@ -9,7 +9,13 @@ use anyhow::{Context, bail};
 use crate::cache::Entry;
 use crate::{places, report};
 
-pub(crate) const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
+/// The guest kernel on Debian 12, from `bookworm-security`. Its default kernel, 6.1, lacks `vm.memfd_noexec`.
+pub(crate) const KERNEL_PACKAGE: &str = "linux-image-6.12-cloud-amd64";
+/// The guest kernel on later releases.
+const DEFAULT_KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
+/// Oldest guest kernel, as major and minor version.
+const MIN_KERNEL: (u32, u32) = (6, 12);
+const KERNEL_CACHE: &str = "kernel-6.12";
 
 /// What a Kubernetes node runs besides Kubernetes. The last one is all that its containers have.
 const NODE_PACKAGES: [&str; 5] = ["etcd-server", "containerd", "runc", "containernetworking-plugins", "busybox-static"];
@@ -82,13 +88,22 @@ fn each_if_not_all(
 pub(crate) fn unpack_kernel() -> anyhow::Result<()> {
     let remedy = || format!("failed to download a guest kernel; install the package {KERNEL_PACKAGE}");
     update_lists();
-    let depends = report::quiet(Command::new("apt-cache").args(["depends", KERNEL_PACKAGE])).with_context(remedy)?;
-    let package = depends
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Depends: ").filter(|name| name.starts_with("linux-image-")))
-        .with_context(remedy)?;
-    let install = |dir: &Path| unpack(&format!("downloading {package}"), &[package], dir);
-    cache_entry("kernel")?.get_or_install(install).map(drop).with_context(remedy)
+    let package = [KERNEL_PACKAGE, DEFAULT_KERNEL_PACKAGE].into_iter().find_map(kernel_image).with_context(remedy)?;
+    let install = |dir: &Path| unpack(&format!("downloading {package}"), &[&package], dir);
+    cache_entry(KERNEL_CACHE)?.get_or_install(install).map(drop).with_context(remedy)
+}
+
+/// Returns the kernel package that a metapackage depends on, if it is recent enough.
+fn kernel_image(metapackage: &str) -> Option<String> {
+    let depends = report::quiet(Command::new("apt-cache").args(["depends", metapackage])).ok()?;
+    let mut packages = depends.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
+    packages.find(|name| name.strip_prefix("linux-image-").is_some_and(is_guest_kernel)).map(str::to_owned)
+}
+
+/// Checks a kernel release such as `6.12.57+deb12-cloud-amd64`.
+fn is_guest_kernel(release: &str) -> bool {
+    let mut numbers = release.split('.').map_while(|number| number.parse().ok());
+    release.ends_with("-cloud-amd64") && numbers.next().zip(numbers.next()) >= Some(MIN_KERNEL)
 }
 
 /// Downloads what a Kubernetes node runs and unpacks it into the cache: installing it would start its servers here.
@@ -127,12 +142,13 @@ fn unpack(what: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()> {
 
 /// Kernel image and the folder of its modules: from the cache, or the one of the machine.
 pub(crate) fn kernel() -> Option<(PathBuf, PathBuf)> {
-    let cache = cache_entry("kernel").ok()?.get();
+    let cache = cache_entry(KERNEL_CACHE).ok()?.get();
     cache.into_iter().chain([PathBuf::from("/")]).find_map(|root| {
         entries(&root.join("boot")).into_iter().rev().find_map(|image| {
             let version = image.file_name()?.to_str()?.strip_prefix("vmlinuz-")?.to_owned();
-            let modules = root.join("lib/modules").join(&version);
-            (version.ends_with("-cloud-amd64") && modules.is_dir()).then_some((image, modules))
+            let modules = ["lib/modules", "usr/lib/modules"].map(|dir| root.join(dir).join(&version));
+            let modules = modules.into_iter().find(|dir| dir.is_dir())?;
+            is_guest_kernel(&version).then_some((image, modules))
         })
     })
 }
@@ -149,6 +165,14 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
+
+    #[test]
+    fn rejects_old_guest_kernels() {
+        assert!(is_guest_kernel("6.12.57+deb12-cloud-amd64") && is_guest_kernel("7.0.1-cloud-amd64"));
+        for release in ["6.1.0-59-cloud-amd64", "6.5.0-1-cloud-amd64", "6.12.57+deb12-amd64", "cloud-amd64"] {
+            assert!(!is_guest_kernel(release), "{release}");
+        }
+    }
 
     #[test]
     fn a_package_that_cannot_be_had_keeps_no_other_away() {

@@ -75,6 +75,8 @@ pub(crate) const TOOLS: &[(&[Need], Tool)] = &[
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
     (&[Microvm], Kernel),
+    // The guest kernel's modules are compressed.
+    (&[Microvm], Package("xz", "xz-utils")),
     (&[Microvm], Cached(&pinned::VHOST)),
     (&[Interop], Cached(&pinned::VAULT)),
     (&[Interop], Cached(&pinned::OPA)),

@@ -18,6 +18,10 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 /// Between two looks at what the kernel has not delivered yet.
 const LOOK: Duration = Duration::from_millis(20);
 
+/// Largest write to a vsock, in bytes. From just below 32 KiB, Linux 6.17 and recent 6.12 kernels spread a packet over several virtio
+/// descriptors, and vhost-device-vsock drops it. Other VMMs have had the same bug (cloud-hypervisor#7672, libkrun#535).
+const MAX_VSOCK_WRITE: usize = 31 * 1024;
+
 /// A connection to the app or to the host.
 #[derive(Debug)]
 pub enum Stream {
@@ -78,6 +82,7 @@ impl AsyncRead for Stream {
 
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let buf = if matches!(*self, Self::Vsock(_)) { &buf[..buf.len().min(MAX_VSOCK_WRITE)] } else { buf };
         each!(self.get_mut(), inner => Pin::new(inner).poll_write(cx, buf))
     }
 
@@ -86,6 +91,9 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if matches!(*self, Self::Vsock(_)) {
+            return self.poll_write(cx, bufs.iter().find(|buf| !buf.is_empty()).map_or(&[], |buf| buf));
+        }
         each!(self.get_mut(), inner => Pin::new(inner).poll_write_vectored(cx, bufs))
     }
 

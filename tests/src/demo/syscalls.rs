@@ -9,9 +9,10 @@ use super::calls::text;
 use super::{Findings, Notes, Row};
 use crate::lab::files::WEB;
 use crate::lab::node::Node;
+use crate::lab::stage::GuestKind;
 use crate::lab::{recorded, wait_for};
 
-/// What a guest refuses by itself is told once a second.
+/// For a line to appear in the audit log.
 const AUDIT: Duration = Duration::from_secs(60);
 
 pub(super) const PROFILE: Row = Row {
@@ -20,6 +21,14 @@ pub(super) const PROFILE: Row = Row {
     expected: "refused with what to do; then it serves, and after its next start it serves under the profile",
     play: profile,
 };
+
+/// Asks for an executable memfd (`MFD_EXEC`). The node is recording, so only the guest kernel can refuse.
+const EXEC_MEMFD: &str = r#"
+try:
+    os.memfd_create("program", 0x10)
+except OSError as error:
+    say(error.strerror)
+"#;
 
 fn profile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
     let refusal = recorded::place(node)?;
@@ -30,6 +39,11 @@ fn profile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Resu
         format!("recorded: {} and {}", answers.0.status, answers.1.body),
         is_list(&answers.0.body) && answers.1.body == "hello",
     );
+    // Process guests share `vm.memfd_noexec` with the host.
+    if node.kind == GuestKind::Microvm {
+        let answer = recorded::ask(node, Some(EXEC_MEMFD))?;
+        found.see(format!("a program in memory: {}", answer.body), answer.body == "Permission denied");
+    }
     recorded::enforce(node)?;
     let rows = node.syscalls.ask("profiles")?;
     let row = rows.as_array().and_then(|rows| rows.iter().find(|row| row["workload"] == WEB.id));
@@ -67,13 +81,13 @@ call("io_uring_setup", "syscall", 425, 8, ctypes.create_string_buffer(256))
 call("setpriority", "setpriority", 0, 0, 0)
 "#;
 
-/// What the log must say of each. What no profile can allow is refused in the guest already, or by the node.
-const REASONS: [(&str, &[&str]); 5] = [
-    ("execve", &["program_not_listed"]),
-    ("mount", &["refused_in_guest", "never_allowed"]),
-    ("socket", &["call_not_listed"]),
-    ("io_uring_setup", &["refused_in_guest", "never_allowed"]),
-    ("setpriority", &["call_not_listed"]),
+/// The reason that the log must give for each call.
+const REASONS: [(&str, &str); 5] = [
+    ("execve", "program_not_listed"),
+    ("mount", "never_allowed"),
+    ("socket", "call_not_listed"),
+    ("io_uring_setup", "never_allowed"),
+    ("setpriority", "call_not_listed"),
 ];
 
 fn hostile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
@@ -81,10 +95,10 @@ fn hostile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Resu
     let got: Vec<&str> = answer.body.lines().collect();
     let refused: Vec<String> = REASONS.iter().map(|(call, _)| format!("{call} 1")).collect();
     found.see(format!("errors: {}", got.join(", ")), got == refused);
-    for (call, reasons) in REASONS {
+    for (call, expected) in REASONS {
         let line = wait_for(&format!("{call} in the log"), AUDIT, || denial(&node.syscalls.audit()?, call))?;
         let reason = text(&line, "reason");
-        found.see(format!("{call}: {reason}"), reasons.contains(&reason.as_str()));
+        found.see(format!("{call}: {reason}"), reason == expected);
     }
     let answer = recorded::ask(node, None)?;
     found.see(format!("web still serves: {}", answer.status), answer.status == 200 && is_list(&answer.body));

@@ -197,7 +197,10 @@ async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], limi
 pub async fn write_message<S: AsyncWrite + Unpin, M: Serialize>(stream: &mut S, message: &M) -> anyhow::Result<()> {
     let bytes = serde_json::to_vec(message)?;
     stream.write_u32(u32::try_from(bytes.len())?).await?;
-    stream.write_all(&bytes).await?;
+    // vhost-device-vsock drops the packets of 32 KiB and more that recent guest kernels send.
+    for chunk in bytes.chunks(16 * 1024) {
+        stream.write_all(chunk).await?;
+    }
     Ok(stream.flush().await?)
 }
 

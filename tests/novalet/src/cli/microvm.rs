@@ -75,8 +75,11 @@ impl VmOptions {
             .map(|entry| entry.path())
             .filter(|path| is_cloud_kernel(path))
             .collect();
-        found.sort();
-        found.pop().context("no guest kernel in /boot: install linux-image-cloud-amd64, or name one with --kernel")
+        found.sort_by_cached_key(|path| {
+            let name = path.to_string_lossy();
+            name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect::<Vec<u32>>()
+        });
+        found.pop().context("no guest kernel in /boot: install linux-image-6.12-cloud-amd64, or pass --kernel")
     }
 
     /// The modules of the guest kernel.
