@@ -66,7 +66,10 @@ pub fn drop(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), Privi
 /// Fails if another thread is running, which a per-thread restriction would miss.
 pub(crate) fn require_single_thread() -> Result<(), PrivilegeError> {
     let threads = std::fs::read_dir("/proc/self/task").map_err(step("counting threads"))?.count();
-    if threads == 1 { Ok(()) } else { Err(PrivilegeError::Threads(threads)) }
+    if threads != 1 {
+        return Err(PrivilegeError::Threads(threads));
+    }
+    Ok(())
 }
 
 /// Returns the uid that the process has after [`drop`] with this `run_as`.

@@ -13,6 +13,9 @@ use seccompiler::{
 };
 use syscalls::Sysno;
 
+/// From `linux/prctl.h`.
+const PR_GET_AUXV: i32 = 0x4155_5856;
+
 /// Allowed with any arguments. The names cover glibc and musl on x86-64 and aarch64; each architecture skips those it lacks.
 pub(super) const ALLOWED: [&str; 9] = [
     // I/O on open descriptors; `splice` copies from TCP to guests.
@@ -73,8 +76,8 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
         (Sysno::fcntl, one_of(1, &[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD, F_DUPFD_CLOEXEC, F_ADD_SEALS])?),
         // Socket queues, isatty(3), and if_nametoindex(3) for link-local name servers.
         (Sysno::ioctl, one_of(1, &requests.map(|request| request as _))?),
-        // Thread names.
-        (Sysno::prctl, one_of(0, &[libc::PR_SET_NAME, libc::PR_GET_NAME])?),
+        // Thread names, and the address of the vDSO for rustix.
+        (Sysno::prctl, one_of(0, &[libc::PR_SET_NAME, libc::PR_GET_NAME, PR_GET_AUXV])?),
         // The limits of this process only.
         (Sysno::prlimit64, one_of(0, &[0])?),
     ])

@@ -136,6 +136,7 @@ fn warns_about_a_path_that_left_the_sandbox() {
 }
 
 #[test]
+#[allow(clippy::panic, reason = "the panic path is under test")]
 fn resolves_names_and_unwinds() {
     let mut sandbox = sandbox();
     sandbox.resolve("localhost");
