@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use nova_daemon::operator::Response;
+use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// One that does not answer in this time does not answer its guests either.
