@@ -3,8 +3,6 @@
 //! Input: one byte for the expected TLS (lowest two bits) and the size of each read, then steps. A step is two bytes
 //! for the sender (highest bit: the server) and a length, and that many bytes.
 
-use std::net::IpAddr;
-
 use nova_supervisor::egress::client_hello::{Expected, Tracker, Violation};
 
 const HOST: &str = "api.test";
@@ -47,8 +45,6 @@ pub fn check(data: &[u8]) {
             match expected {
                 Expected::Any => {}
                 Expected::NoTls => assert!(forwarded.starts_with(&POSTGRES_REQUEST), "TLS for {name} was forwarded"),
-                // rustls treats an IP address as no name.
-                Expected::NameIfPresent(_) if name.parse::<IpAddr>().is_ok() => {}
                 Expected::Name(_) | Expected::NameIfPresent(_) => assert_eq!(name, HOST),
             }
         }

@@ -31,22 +31,14 @@ pub(super) enum Hello {
     Ended,
 }
 
-enum Parsed {
-    Hello(Option<String>),
-    Incomplete,
-    /// Holds the alert for the client.
-    Rejected(Vec<u8>),
-}
-
 /// Reads a ClientHello into `first`, which holds the part that has arrived already. Has no timeout.
 pub(super) async fn hello(stream: &mut Stream, first: &mut Vec<u8>) -> Hello {
     let mut buffer = vec![0; 4096];
     loop {
         match parse(first) {
-            Parsed::Hello(name) => return Hello::Names(name),
-            Parsed::Rejected(alert) => return Hello::Unacceptable(alert),
-            Parsed::Incomplete if first.len() >= HELLO_MAX => return Hello::TooLong,
-            Parsed::Incomplete => {}
+            Some(hello) => return hello,
+            None if first.len() >= HELLO_MAX => return Hello::TooLong,
+            None => {}
         }
         match stream.read(&mut buffer).await {
             Ok(read @ 1..) => first.extend_from_slice(&buffer[..read]),
@@ -60,24 +52,27 @@ pub(super) fn fatal(alert: AlertDescription) -> Vec<u8> {
     vec![0x15, 3, 3, 0, 2, 2, u8::from(alert)]
 }
 
-fn parse(mut records: &[u8]) -> Parsed {
+/// Returns `None` if the ClientHello is incomplete.
+fn parse(mut records: &[u8]) -> Option<Hello> {
     let mut acceptor = Acceptor::default();
     while !records.is_empty() && matches!(acceptor.read_tls(&mut records), Ok(1..)) {
         match acceptor.accept() {
             Ok(None) => {}
             Ok(Some(accepted)) => {
                 let hello = accepted.client_hello();
-                return Parsed::Hello(hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()));
+                return Some(Hello::Names(
+                    hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()),
+                ));
             }
             Err((_, mut alert)) => {
                 let mut bytes = Vec::new();
                 // Writing to memory cannot fail.
                 let _ = alert.write_all(&mut bytes);
-                return Parsed::Rejected(bytes);
+                return Some(Hello::Unacceptable(bytes));
             }
         }
     }
-    Parsed::Incomplete
+    None
 }
 
 #[cfg(test)]
@@ -104,6 +99,8 @@ pub(super) mod tests {
     fn tls_1_1_hello_gets_alert() {
         let body = [&[3, 2][..], &[7; 32], &[0], &[0, 4, 0xc0, 0x13, 0, 0x2f], &[1, 0]].concat();
         let record = [&[HANDSHAKE, 3, 1, 0, 47, 1, 0, 0, 43][..], &body].concat();
-        assert!(matches!(parse(&record), Parsed::Rejected(alert) if matches!(alert[..], [0x15, 3, _, 0, 2, 2, _])));
+        assert!(
+            matches!(parse(&record), Some(Hello::Unacceptable(alert)) if matches!(alert[..], [0x15, 3, _, 0, 2, 2, _]))
+        );
     }
 }

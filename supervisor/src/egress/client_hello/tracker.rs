@@ -13,7 +13,7 @@
 //! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its name.
 //! Encrypted renegotiation in TLS 1.2 is not visible here.
 
-use super::{HANDSHAKE, HELLO_MAX, Parsed, parse};
+use super::{HANDSHAKE, HELLO_MAX};
 
 const CHANGE_CIPHER_SPEC: u8 = 0x14;
 const HEARTBEAT: u8 = 0x18;
@@ -188,10 +188,13 @@ impl<'a> Tracker<'a> {
             // Servers disagree on where a request with another length ends.
             [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(Violation::Malformed),
             [0, ..] if self.client.header.len() < 8 => {}
-            // An SSL 2.0 hello that offers TLS (RFC 5246, appendix E.2). It has no extensions.
-            [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, 1] | [0x80..=0xff, _, 1, 3] => {}
-            [0x80..=0xff, _, 1, 3, 0..=4] => {
-                self.check_name(None)?;
+            // An SSL 2.0 hello (RFC 5246, appendix E.2), recognized by its lengths. It can start TLS and has no extensions.
+            [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, CLIENT_HELLO, ..] if self.client.header.len() < 11 => {}
+            [0x80..=0xff, _, CLIENT_HELLO, ..] => {
+                let number = |at: usize| u32::from(self.client.header[at]) << 8 | u32::from(self.client.header[at + 1]);
+                if number(0) & 0x7fff == 9 + number(5) + number(7) + number(9) {
+                    self.check_name(None)?;
+                }
                 self.state = State::Done;
             }
             _ => self.state = State::Done,
@@ -206,7 +209,7 @@ impl<'a> Tracker<'a> {
                 self.state = State::Done;
                 break;
             }
-            if self.state == State::Undecided && !reaches_extensions(&self.client.handshake) {
+            if self.state == State::Undecided && after_fixed_fields(&self.client.handshake).is_none() {
                 break;
             }
             self.state = State::Tls;
@@ -214,12 +217,11 @@ impl<'a> Tracker<'a> {
                 return Err(Violation::UnexpectedTls);
             }
             let length = 4 + (usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low));
-            let length16 = u16::try_from(length).ok().filter(|_| length <= HELLO_MAX).ok_or(Violation::TooLong)?;
-            let Some(hello) = self.client.handshake.get(..length) else { break };
-            match parse(&[&[HANDSHAKE, 3, 1], &length16.to_be_bytes()[..], hello].concat()) {
-                Parsed::Hello(name) => self.check_name(name)?,
-                Parsed::Incomplete | Parsed::Rejected(_) => return Err(Violation::Malformed),
+            if length > HELLO_MAX {
+                return Err(Violation::TooLong);
             }
+            let Some(hello) = self.client.handshake.get(..length) else { break };
+            self.check_name(server_name(hello).ok_or(Violation::Malformed)?)?;
             self.client.consume(length);
             self.hellos += 1;
             if self.retry_requested {
@@ -285,15 +287,43 @@ impl Records {
     }
 }
 
-/// Returns whether `hello` includes the session ID, cipher suites and compression methods that it announces.
-fn reaches_extensions(hello: &[u8]) -> bool {
-    let rest = hello.get(SESSION_ID..).and_then(|fields| {
-        [1, 2, 1].into_iter().try_fold(fields, |fields, width| {
-            let (length, rest) = fields.split_at_checked(width)?;
-            rest.get(length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))..)
-        })
-    });
-    rest.is_some()
+/// Returns what follows the session ID, cipher suites and compression methods of `hello`, if it includes them.
+fn after_fixed_fields(hello: &[u8]) -> Option<&[u8]> {
+    [1, 2, 1].into_iter().try_fold(hello.get(SESSION_ID..)?, |fields, width| Some(split_vector(fields, width)?.1))
+}
+
+/// Returns the server name of a complete ClientHello, if it has one, or `None` if two parsers could find different names.
+///
+/// rustls is not used: it reports an IP address as no name, stops at an unknown name type, and rejects TLS 1.1.
+fn server_name(hello: &[u8]) -> Option<Option<String>> {
+    let mut extensions = match after_fixed_fields(hello)? {
+        [] => &[],
+        block => only_vector(block)?,
+    };
+    let mut name = None;
+    while !extensions.is_empty() {
+        let (kind, rest) = extensions.split_first_chunk()?;
+        let data;
+        (data, extensions) = split_vector(rest, 2)?;
+        // One `server_name` extension with one `host_name` (RFC 6066, section 3).
+        if *kind == [0, 0] && name.replace(only_vector(only_vector(data)?.strip_prefix(&[0])?)?).is_some() {
+            return None;
+        }
+    }
+    let Some(name) = name else { return Some(None) };
+    let name = str::from_utf8(name).ok().filter(|name| name.len() <= 255)?;
+    Some(Some(name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()))
+}
+
+/// Splits off a vector whose length prefix has `width` bytes.
+fn split_vector(bytes: &[u8], width: usize) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_at_checked(width)?;
+    rest.split_at_checked(length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
+}
+
+/// Returns the contents of a vector with a two-byte length, if nothing follows it.
+fn only_vector(bytes: &[u8]) -> Option<&[u8]> {
+    split_vector(bytes, 2).filter(|(_, rest)| rest.is_empty()).map(|(contents, _)| contents)
 }
 
 #[cfg(test)]

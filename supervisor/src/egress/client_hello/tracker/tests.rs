@@ -21,6 +21,17 @@ fn server_hello(random: [u8; 32]) -> Vec<u8> {
     [&[SERVER_HELLO, 0, 0, 38, 3, 3][..], &random, &[0, 0x13, 1, 0]].concat()
 }
 
+/// Builds a TLS 1.1 ClientHello with one `server_name` extension per list of (type, name) entries.
+fn hello_with(lists: &[&[(u8, &str)]]) -> Vec<u8> {
+    let vector = |bytes: &[u8]| record(0, bytes).split_off(3);
+    let entry = |(kind, name): &(u8, &str)| [vec![*kind], vector(name.as_bytes())].concat();
+    let extension =
+        |list: &&[(u8, &str)]| [vec![0, 0], vector(&vector(&list.iter().flat_map(entry).collect::<Vec<_>>()))].concat();
+    let extensions = vector(&lists.iter().flat_map(extension).collect::<Vec<_>>());
+    let body = [&[3, 2][..], &[7; 32], &[0, 0, 2, 0, 0x2f, 1, 0], &extensions].concat();
+    record(HANDSHAKE, &[vec![CLIENT_HELLO, 0], vector(&body)].concat())
+}
+
 fn wrong_name() -> Result<(), Violation> {
     Err(Violation::WrongName("evil.test".to_owned()))
 }
@@ -86,7 +97,7 @@ fn checks_name_after_postgres_requests() {
 
 #[test]
 fn missing_name_is_opt_in() {
-    for bytes in [client_hello("192.0.2.1"), vec![0x80, 0x2e, 1, 3, 3]] {
+    for bytes in [client_hello("192.0.2.1"), vec![0x80, 28, 1, 3, 5, 0, 3, 0, 0, 0, 16], hello_with(&[])] {
         assert_eq!(verdict(NAME, &bytes), Err(Violation::NoName));
         assert_eq!(verdict(Expected::NameIfPresent(HOST), &bytes), Ok(()));
     }
@@ -96,11 +107,23 @@ fn missing_name_is_opt_in() {
 fn unparsable_hello_is_not_a_missing_name() {
     let hello = client_hello("evil.test");
     let name = memchr::memmem::find(&hello, b"evil.test").expect("a name");
-    // An invalid character, an unknown name type, and a message length that is too short.
-    for (at, byte) in [(name + 4, b' '), (name - 3, 7), (8, 40)] {
+    // Invalid UTF-8, an unknown name type, and a message length that is too short.
+    for (at, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
         let mut hello = hello.clone();
         hello[at] = byte;
         assert_eq!(verdict(Expected::NameIfPresent(HOST), &hello), Err(Violation::Malformed), "{at}");
+    }
+}
+
+#[test]
+fn accepts_exactly_one_matching_name() {
+    let (optional, ours, evil) = (Expected::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
+    assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
+    for address in ["169.254.169.254", "::1"] {
+        assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(Violation::WrongName(address.to_owned())));
+    }
+    for lists in [&[&[ours, evil][..]][..], &[&[ours, (7, "x"), evil]], &[&[ours], &[evil]], &[&[]]] {
+        assert_eq!(verdict(optional, &hello_with(lists)), Err(Violation::Malformed), "{lists:?}");
     }
 }
 
