@@ -19,6 +19,9 @@ struct Problem<'a> {
     title: &'static str,
     status: u16,
     detail: &'a str,
+    /// The detail again, under the only name that AWS SDKs display.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<&'a str>,
     decision_id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     call: Option<&'a str>,
@@ -81,6 +84,7 @@ pub fn refusal_of_gate(fault: &Fault) -> (String, Vec<u8>) {
         title: title(Public::Malformed),
         status: status.as_u16(),
         detail: &fault.text,
+        message: None,
         decision_id: &id,
         call: None,
         explain: None,
@@ -123,6 +127,7 @@ fn problem_body(record: &mut Entry, public: Public, call: Option<&str>) -> Vec<u
         title: title(public),
         status: public.status(),
         detail: detail(record, public, call),
+        message: (public == Public::TooLarge).then(|| public.text()),
         decision_id: id,
         call,
         explain: call.map(|_| format!("nova-supervisor replay {id}")),

@@ -23,6 +23,8 @@ use super::sigv4::{self, ChunkSigner, Payload};
 use super::{Credential, fill};
 use crate::headers::remove_spellings;
 
+/// Bytes that replacing placeholders may add to a body. That memory is allocated at once, without the client sending it.
+const BODY_GROWTH_MAX: usize = 1024 * 1024;
 /// Longest head, in bytes, after its placeholders were replaced.
 const HEAD_MAX: usize = 72 * 1024;
 /// Longest target that `http` can hold.
@@ -110,9 +112,10 @@ impl Injection<'_> {
     /// The body with its placeholders replaced.
     ///
     /// # Errors
-    /// Fails if the result would be longer than `limit` bytes.
+    /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than `body`.
     pub fn fill(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>, limit: usize) -> Result<Bytes, Fault> {
         let value = fill::in_body(kind, self.held.value.text().ok_or(Fault::Form)?);
+        let limit = limit.min(body.len() + BODY_GROWTH_MAX);
         let filled = placeholder::replaced(&body, self.held.name(), &value, limit).map_err(|_| Fault::BodySize)?;
         let filled = filled.map_or_else(|| Bytes::from(body), Bytes::from_owner);
         set_length(head, filled.len());

@@ -93,6 +93,16 @@ fn signs_large_bodies_up_to_the_limit() {
 }
 
 #[test]
+fn announced_length_allocates_nothing() {
+    let node = Node::with(plan());
+    let mut link = node.proxy(nova_harness::X);
+    link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 30000000"));
+    assert!(nova_harness::read_head(&mut link).expect("a response").starts_with("HTTP/1.1 100"));
+    let memory = node.endpoint("x").and_then(|endpoint| endpoint["memory"].as_u64()).expect("a size");
+    assert!(memory < 4 << 20, "{memory} bytes");
+}
+
+#[test]
 fn replaces_presigned_url_signature() {
     let node = Node::with(plan());
     let upstream = upstream(&node, "aws");

@@ -280,13 +280,19 @@ impl RequestBody {
     /// # Errors
     /// Fails if the body is longer than `limit` bytes, times out or is aborted.
     pub async fn read(&mut self, limit: usize) -> Result<Vec<u8>, ReadError> {
-        let announced = usize::try_from(self.size_hint().lower()).ok().filter(|length| *length <= limit);
-        let mut whole = Vec::with_capacity(announced.ok_or(ReadError::TooLong)?);
+        if self.size_hint().lower() > limit as u64 {
+            return Err(ReadError::TooLong);
+        }
+        let mut whole = Vec::new();
         while let Some(frame) = self.frame().await {
             let frame = frame.map_err(|_| if self.meter.is_late() { ReadError::Late } else { ReadError::Broken })?;
             let data = frame.into_data().unwrap_or_default();
             if whole.len() + data.len() > limit {
                 return Err(ReadError::TooLong);
+            }
+            // Memory limits act between reads, so the buffer grows only with the data, and in small steps.
+            if whole.capacity() - whole.len() < data.len() {
+                whole.reserve_exact(data.len().max(whole.len() / 8));
             }
             whole.extend_from_slice(&data);
         }

@@ -154,6 +154,7 @@ fn what_would_grow_beyond_its_limit_with_its_placeholders_replaced_is_refused() 
         let mut head = head("/", &[]);
         let filled = injection.fill(&mut head, kind, many(255).into_bytes(), 1 << 20).expect("less than a mebibyte");
         assert_eq!(filled.len(), 255 * 4097);
+        assert_eq!(injection.fill(&mut head, kind, many(300).into_bytes(), 1 << 30).err(), Some(Fault::BodySize));
         assert_eq!(injection.fill(&mut head, kind, many(256).into_bytes(), 1 << 20).err(), Some(Fault::BodySize));
     }
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
