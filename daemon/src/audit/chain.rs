@@ -239,7 +239,11 @@ impl<'a> Walk<'a> {
         }
         let hash = hash(text);
         self.found.lines += 1;
-        self.found.has_known |= self.known.is_some_and(|known| known.eq_ignore_ascii_case(&hex::encode(hash)));
+        if self.known.is_some_and(|known| known.eq_ignore_ascii_case(&hex::encode(hash))) {
+            self.found.has_known = true;
+            // Anyone can append records, so those after the known line must not vouch for bytes before it.
+            self.report_gaps();
+        }
         self.before = Some((hash, path, number));
     }
 
@@ -425,6 +429,20 @@ mod tests {
             fs::write(&path, text.replace(old, new)).expect("written");
             assert!(!verified(&[&path]).faults.is_empty(), "{old} became {new}");
         }
+    }
+
+    #[test]
+    fn later_records_cannot_cover_bytes_before_known_line() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, forged) = (dir.path().join("audit.jsonl"), b"{\"forged\":1}\n");
+        let (mut chain, mut log) = (Chain([1; 32]), forged.to_vec());
+        chain.cover(hash(b"a torn line that was removed\n"), &mut log);
+        let known = hex::encode(chain.0);
+        chain.cover(hash(forged), &mut log);
+        fs::write(&path, log).expect("written");
+        assert_eq!(verified(&[&path]).faults, [""; 0]);
+        let found = verify(&[path], Some(&known)).expect("readable");
+        assert!(found.has_known && found.faults.len() == 1, "{found:?}");
     }
 
     #[test]

@@ -22,6 +22,9 @@ pub(crate) struct Verify {
     /// The last hash of an earlier run, which you kept elsewhere: its line must still be there
     #[arg(long, value_name = "HASH", value_parser = hash)]
     known: Option<String>,
+    /// With --known, accept that the start of the chain is missing, as after old files were deleted
+    #[arg(long, requires = "known")]
+    partial: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -35,11 +38,15 @@ fn hash(text: &str) -> Result<String, &'static str> {
 
 impl Command {
     pub(super) fn carry_out(self) -> Result<ExitCode, CliError> {
-        let Self::Verify(Verify { files, known, json }) = self;
-        let found = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
+        let Self::Verify(Verify { files, known, partial, json }) = self;
+        let mut found = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
             let remedy = files::remedy(&error, "name audit logs that this user may read");
             CliError::BadInput(format!("{}: {error}; {remedy}", file.display()))
         })?;
+        if known.is_some() && found.begins_inside && !partial {
+            let remedy = "name the older files too,\n  or pass --partial if they were deleted on purpose";
+            found.faults.push(format!("the start of the chain is missing: {remedy}"));
+        }
         let is_missing = known.is_some() && !found.has_known;
         let text = if json { as_json(&found)? } else { for_people(&found, is_missing) };
         terminal::print(&text)?;

@@ -159,6 +159,21 @@ fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
     until("the restart covers the torn line", || verify().0 == Some(0));
     node.terminate();
     node.wait_exit();
+    fs::write(&log, text.split_once('\n').expect("several lines").1).expect("written");
+    let (code, said) = verify();
+    assert_eq!(code, Some(0), "{said}");
+    let known = ["audit", "verify", "--known", said.lines().last().expect("a hash")];
+    let code = |more: &[&str]| {
+        Command::new(nova_harness::supervisor())
+            .args(known)
+            .args(more)
+            .arg(&log)
+            .output()
+            .expect("it runs")
+            .status
+            .code()
+    };
+    assert_eq!((code(&[]), code(&["--partial"])), (Some(1), Some(0)), "the first line is gone");
     fs::write(&log, text.replacen("/admin", "/other", 1)).expect("written");
     let (code, said) = verify();
     assert!(code == Some(1) && said.contains("does not follow on"), "{said}");
