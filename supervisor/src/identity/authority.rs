@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustls::pki_types::{TrustAnchor, UnixTime};
 use webpki::{Error, KeyUsage, RequiredEkuNotFoundContext};
-use x509_parser::prelude::{ParsedExtension, X509Certificate};
+use x509_parser::prelude::{ParsedExtension, PolicyConstraints, X509Certificate};
 use x509_parser::time::ASN1Time;
 
 use super::constraints::NameConstraints;
@@ -69,8 +69,11 @@ fn check_critical_extensions(certificate: &X509Certificate<'_>) -> Result<(), Er
                 | ParsedExtension::NameConstraints(_)
                 | ParsedExtension::SubjectAlternativeName(_)
                 | ParsedExtension::CRLDistributionPoints(_)
-                // Any policy is acceptable here, so this one restricts nothing.
+                // Any policy is acceptable here, so these restrict nothing unless an explicit one is required.
                 | ParsedExtension::CertificatePolicies(_)
+                | ParsedExtension::PolicyMappings(_)
+                | ParsedExtension::InhibitAnyPolicy(_)
+                | ParsedExtension::PolicyConstraints(PolicyConstraints { require_explicit_policy: None, .. })
         )
     });
     if are_known { Ok(()) } else { Err(Error::UnsupportedCriticalExtension) }

@@ -155,3 +155,14 @@ async fn rejects_crl_of_root_without_crl_sign() {
     let trusted = trusted.with_external(BTreeMap::from([("partner-ca".to_owned(), roots)])).expect("one CA");
     assert_eq!(ask(&own, trusted, signer.issue(PARTNER)).await, Err(HandshakeFailure::RevocationUnknown));
 }
+
+#[tokio::test]
+async fn accepts_root_policy_extensions_unless_explicit_policy_is_required() {
+    // inhibitAnyPolicy, then policyConstraints with inhibitPolicyMapping and with requireExplicitPolicy.
+    for (id, der, is_accepted) in
+        [(54, vec![2, 1, 0], true), (36, vec![0x30, 3, 0x81, 1, 0], true), (36, vec![0x30, 3, 0x80, 1, 0], false)]
+    {
+        let root = Ca::with("root", |params| params.custom_extensions.push(critical(&[2, 5, 29, id], der)));
+        assert_eq!(verify(&root, root.issue(PARTNER)).await.is_ok(), is_accepted, "extension {id}");
+    }
+}
