@@ -5,7 +5,7 @@ use super::{Refusal, line::bad_byte};
 /// What an absolute target may begin with.
 const SCHEMES: [&[u8]; 2] = [b"http://", b"https://"];
 /// How some clients ask a proxy for a WebSocket.
-const WEBSOCKET: &[u8] = b"ws://";
+const WEBSOCKET: [&[u8]; 2] = [b"ws://", b"wss://"];
 
 /// The form of a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(super) enum Form {
     Asterisk,
 }
 
-/// Checks a target of `method`. `ws`: whether `ws://` is accepted.
+/// Checks a target of `method`. `ws`: whether `ws://` and `wss://` are accepted.
 pub(super) fn check_target(method: &[u8], target: &[u8], ws: bool) -> Result<Form, Refusal> {
     if method == b"CONNECT" {
         check_bytes(target)?;
@@ -31,8 +31,8 @@ pub(super) fn check_target(method: &[u8], target: &[u8], ws: bool) -> Result<For
 
 fn check_absolute(target: &[u8], ws: bool) -> Result<(), Refusal> {
     check_bytes(target)?;
-    let of_http = SCHEMES.iter().find_map(|scheme| strip_scheme(target, scheme));
-    let rest = of_http.or_else(|| strip_scheme(target, WEBSOCKET).filter(|_| ws)).ok_or(Refusal::BadTarget)?;
+    let mut schemes = SCHEMES.iter().chain(WEBSOCKET.iter().filter(|_| ws));
+    let rest = schemes.find_map(|scheme| strip_scheme(target, scheme)).ok_or(Refusal::BadTarget)?;
     let end = rest.iter().position(|&byte| byte == b'/' || byte == b'?').unwrap_or(rest.len());
     if is_authority(&rest[..end], false) { Ok(()) } else { Err(Refusal::BadTarget) }
 }
@@ -86,7 +86,7 @@ mod tests {
             ("GET", "a.test:443"),
             ("GET", "a.test"),
             ("GET", "ftp://a.test/"),
-            ("GET", "wss://a.test/"),
+            ("GET", "wss://u@a.test/"),
             ("GET", "ws://u@a.test/"),
             ("GET", "http:///x"),
             ("GET", "http://u@a.test/"),

@@ -284,7 +284,9 @@ fn injects_into_websocket_handshake_only_if_granted() {
     let upgrade = json!({"upgrade": ["websocket"]});
     let node = Node::with(plan().edit_rule("to-bearer", upgrade.clone()).edit_rule("to-db", upgrade));
     let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nAuthorization: dummy\r\n";
-    for (name, expected) in [("bearer", format!("Bearer {BEARER}")), ("db", "AWS4-HMAC-SHA256 ".to_owned())] {
+    for (name, scheme, expected) in
+        [("bearer", "http://", format!("Bearer {BEARER}")), ("db", "wss://", "AWS4-HMAC-SHA256 ".to_owned())]
+    {
         let host = format!("{name}.test");
         let config = server_config(&nova_harness::issue(&node.web, "spiffe://web/host", &host));
         let _upstream = Upstream::start(&address(&node, name), move |stream| {
@@ -295,7 +297,7 @@ fn injects_into_websocket_handshake_only_if_granted() {
             let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.read(&mut [0]));
         });
         let (mut link, mut frame) = (node.proxy(X), [0; 4]);
-        assert_eq!(answer(&mut link, &get(&host, "/v1/x", handshake)).status, 101);
+        assert_eq!(answer(&mut link, &get(&host, "/v1/x", handshake).replace("http://", scheme)).status, 101);
         link.read_exact(&mut frame).expect("a frame");
         assert_eq!(&frame, b"good", "{name}");
     }
