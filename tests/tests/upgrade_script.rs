@@ -266,7 +266,8 @@ fn the_script_and_the_unit_of_systemd_mean_the_same_files_and_user() {
 
 #[test]
 fn the_guide_installs_every_file_of_systemd_and_the_instances_start_after_their_network() {
-    let guide = fs::read_to_string(deploy().with_file_name("docs").join("upgrade.md")).expect("readable");
+    let read = |name| fs::read_to_string(deploy().with_file_name("docs").join(name)).expect("readable");
+    let guide = read("upgrade.md") + &read("syscalls.md");
     for file in fs::read_dir(deploy().join("systemd")).expect("a folder") {
         let name = file.expect("a file").file_name().into_string().expect("a name");
         assert!(guide.contains(&format!(" deploy/systemd/{name} ")), "{name}");

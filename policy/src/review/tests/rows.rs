@@ -66,6 +66,11 @@ const SLASHED: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_slash: 
 const CHARGES: &str = ", http: {methods: [POST], paths: [/v1/charges]}";
 const WEBSOCKET: &str = ", upgrade: [websocket]";
 const ORDERS: &str = "paths: [/v1/orders]}}";
+/// The options that `literal_paths` implies.
+fn ambiguous_paths() -> Doc {
+    edit("paths: [/status]", "paths: [/status], encoded_slash: true, encoded_percent: true, empty_segments: true")
+}
+
 const OTHER: &str = "{id: new, tenant: t, from: {workload: x}, to: {external: www.example.org, port: 443";
 const TOKEN: &str = "{id: token, tenant: t, from: {jwt: {issuer: i, subject: s}}, to: {workload: service-a, port: health}, http: {methods: [GET], paths: [/t]}}";
 
@@ -156,8 +161,9 @@ fn requests() -> Vec<Row> {
             Kind::LiteralPathsAdded,
             "a rule that takes them",
             edit("paths: [/status]", "paths: [/status], literal_paths: true"),
-            edit("paths: [/status]", "paths: [/status], literal_paths: false"),
-        ),
+            ambiguous_paths(),
+        )
+        .over(ambiguous_paths()),
         row(
             Kind::HttpBlockDropped,
             "a block on a pair that is open",
