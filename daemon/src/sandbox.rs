@@ -29,7 +29,7 @@ use crate::privileges::{self, PrivilegeError};
 type Rights = BitFlags<AccessFs>;
 
 const READ: Rights = make_bitflags!(AccessFs::{ReadFile | ReadDir});
-/// No right to remove, rename or truncate: a compromised daemon cannot delete its logs.
+/// No right to remove, rename or truncate. Landlock has no append-only right, so overwriting remains possible.
 const LOG: Rights = make_bitflags!(AccessFs::{ReadFile | ReadDir | WriteFile | MakeReg});
 const WRITE: Rights = make_bitflags!(AccessFs::{ReadFile | ReadDir | WriteFile | MakeReg | RemoveFile | Truncate});
 const SOCKETS: Rights = make_bitflags!(AccessFs::{ReadDir | MakeSock | RemoveFile});

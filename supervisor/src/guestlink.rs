@@ -64,6 +64,9 @@ impl From<OpenError> for Unwell {
             OpenError::Guest(DialError::Status(Status::Denied)) => {
                 "denied: the relay in the guest may not open it; let the app give its socket mode 0660 after bind"
             }
+            _ if reason(&error).1 == "wrong_peer" => {
+                "wrong_peer: another user serves the VM's socket; set vmm_uid in the endpoint's backend to the VMM's uid"
+            }
             OpenError::Guest(DialError::Transport(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 "permission denied: let this supervisor's user write the socket in the pod's folder"
             }

@@ -51,7 +51,7 @@ pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
 pub fn environment(config: &GuestConfig, trust: Option<&Trust>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
     // Clients that do not read ranges read the address before it.
-    let past_the_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,{}", config.workload_ip);
+    let past_the_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
     let ours = [
         ("PATH", PATH.to_owned()),
         ("HOME", home(&fs::read(USERS).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw()))),
@@ -92,7 +92,7 @@ fn java_proxy_options(config: &GuestConfig) -> String {
     let (port, own) = (config.proxy_port, config.workload_ip);
     format!(
         "-Dhttp.proxyHost=127.0.0.1 -Dhttp.proxyPort={port} -Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort={port} \
-         -Dhttp.nonProxyHosts=localhost|127.*|{own} -Daether.connector.http.useSystemProperties=true"
+         -Dhttp.nonProxyHosts=localhost|127.*|0.0.0.0|{own} -Daether.connector.http.useSystemProperties=true"
     )
 }
 
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!(environment[name], "http://127.0.0.1:3128");
         }
         for name in ["NO_PROXY", "no_proxy"] {
-            assert_eq!(environment[name], "localhost,127.0.0.1,127.0.0.0/8,10.64.3.11");
+            assert_eq!(environment[name], "localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,10.64.3.11");
         }
         assert_eq!(environment["K"], "V");
         assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "there is none");

@@ -143,7 +143,8 @@ fn writable(path: &Path, fits: impl Fn(&FileType) -> bool) -> Result<(), String>
             let kind = files::name(there.file_type());
             return Err(format!("{shown} is {kind}: remove it, or write the path of a file"));
         }
-        let failed = |error| format!("{shown} cannot be written ({error}): give it to the supervisor's user");
+        let failed =
+            |error| format!("{shown} cannot be written ({error}): give it and its directory to the supervisor's user");
         return files::may_write(path).map_err(failed);
     }
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));

@@ -213,7 +213,7 @@ impl Part for AuditSink {
     }
 
     fn problem(&self) -> Option<String> {
-        let remedy = "free space on its disk, let the supervisor's user write its folder, or move it with [audit] file";
+        let remedy = "free space on its disk, let the supervisor's user write its folder, or move it with [audit] file; restart if its directory was replaced";
         let why = self.log.problem().filter(|_| !self.is_writable())?;
         Some(format!("the audit log cannot be written ({why}): {remedy}"))
     }

@@ -36,7 +36,9 @@ impl Place {
 
     /// Also maintains a replacement for those of the CA `bundles` that exist.
     pub(super) fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
-        let paths: Vec<PathBuf> = bundles.filter_map(|path| path.canonicalize().ok()).collect();
+        // The image chooses where its symlinks lead, so only files that hold certificates are replaced.
+        let is_bundle = |path: &PathBuf| certificates_in(path).is_some_and(|pem| !pem.is_empty());
+        let paths: Vec<PathBuf> = bundles.filter_map(|path| path.canonicalize().ok()).filter(is_bundle).collect();
         let system_roots = paths.iter().find_map(|path| certificates_in(path)).unwrap_or_default();
         Self { system_paths: paths.into_iter().collect(), system_roots, ..self }
     }
