@@ -164,7 +164,7 @@ fn confine(config: &Config) -> Result<Confinement, AppError> {
     // Done first, so that the sandbox need not allow the system's trust store or creating directories.
     let _ = crate::tls::web_roots_warning();
     BundleStore::create(&config.policy.store)?;
-    Ok(sandbox::of(config).enter()?)
+    Ok(sandbox::from_config(config).enter()?)
 }
 
 async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process: Process) -> Result<(), AppError> {

@@ -10,7 +10,7 @@ use crate::config::{
 use crate::identity::IdentityConfig;
 
 /// Lists everything that the supervisor opens after startup.
-pub(super) fn of(config: &Config) -> Sandbox {
+pub(super) fn from_config(config: &Config) -> Sandbox {
     let mut sandbox = Sandbox::new(&config.sandbox);
     for path in inputs(config) {
         sandbox.read(path);
