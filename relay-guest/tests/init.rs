@@ -122,7 +122,7 @@ fn the_app_finds_its_address_its_names_its_proxy_and_no_privileges() {
         "NoNewPrivs:\t1",
         "HTTP_PROXY=http://127.0.0.1:",
         "ALL_PROXY=http://127.0.0.1:",
-        "NO_PROXY=localhost,127.0.0.1,127.0.0.0/8,10.64.3.11",
+        "NO_PROXY=localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,10.64.3.11",
         "NOVA_WORKLOAD_IP=10.64.3.11",
         "127.0.1.1 db.t.nova",
         "\n/dev/null\n",
