@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
-use tonic::codegen::{Service, http::Uri};
+use tonic::codegen::Service;
+use tonic::codegen::http::Uri;
 
 use crate::peer;
 use crate::unix::UnixStream;

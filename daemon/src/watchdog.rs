@@ -1,11 +1,10 @@
 //! Signs of life for the service manager, as sd_notify(3) has them. A process that hangs keeps its sockets, and the kernel goes on giving it
 //! callers. Only its end sends them elsewhere.
 
-use std::env;
-use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
+use std::{env, io};
 
 /// Signs within the time after which the service manager ends the process.
 const SIGNS: u32 = 4;

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::gate::{Event, Gate, Limits, Refusal, in_a_uri};
+use nova_supervisor::protocol::framing::{Event, Gate, Limits, Refusal, in_a_uri};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&cut, input)) = data.split_first() else { return };

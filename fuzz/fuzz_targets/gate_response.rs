@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::gate::{Asked, Event, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{Asked, Event, Gate, Limits, Refusal};
 
 fuzz_target!(|data: &[u8]| {
     let [cut, asked, input @ ..] = data else { return };

@@ -4,7 +4,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::headers::{
+use nova_supervisor::protocol::headers::{
     XFCC, XFF, set_identity, strip_request_headers, strip_response_headers, strip_trailers,
 };
 

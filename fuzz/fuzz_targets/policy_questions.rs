@@ -5,13 +5,13 @@
 use std::sync::OnceLock;
 
 use libfuzzer_sys::fuzz_target;
-use nova_policy::bundle::KeyPair;
+use nova_policy::bundle::{KeyPair, verify};
 use nova_policy::compile::{Options, SourceText, compile_texts};
 use nova_policy::import::{Callers, rules_of};
 use nova_policy::pair::Pair;
 use nova_policy::publish::{Publish, bundle_of};
 use nova_policy::review::{Approval, InUse};
-use nova_policy::{DecisionReason, Evaluator, Input, Policy, SigningKey, VerifyKeys, VerifyOptions, explain, verify};
+use nova_policy::{DecisionReason, Evaluator, Input, Policy, SigningKey, VerifyKeys, VerifyOptions, explain};
 
 const RULES: &str = include_str!("../../policy/tests/data/decision-rules.yaml");
 const WORKLOADS: &str = include_str!("../../policy/tests/data/decision-workloads.yaml");

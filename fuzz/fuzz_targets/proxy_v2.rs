@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::headers::proxy_v2::{Tls, header};
+use nova_supervisor::protocol::proxy_v2::{Tls, header};
 
 type Input<'a> = (u16, u16, &'a [u8], &'a str, Option<&'a [u8]>, &'a str, Option<&'a str>);
 

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::egress::socks::wire::{Parsed, greeting, request};
+use nova_supervisor::protocol::socks5::{Parsed, greeting, request};
 
 fuzz_target!(|data: &[u8]| {
     stays(greeting, data);

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::tokens::{KeySet, MAX_TOKEN, Peeked};
+use nova_supervisor::jwt::{KeySet, MAX_TOKEN, Peeked};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(peeked) = Peeked::parse(bytes) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use nova_supervisor::gate::{Flood, Frames, Peer, StreamRefusal};
+use nova_supervisor::protocol::framing::{Flood, Frames, Peer, StreamRefusal};
 
 use crate::{HEADERS, PREFACE, frames};
 

@@ -3,7 +3,7 @@
 //! Input: one byte for the expected TLS (lowest two bits) and the size of each read, then steps. A step is two bytes
 //! for the sender (highest bit: the server) and a length, and that many bytes.
 
-use nova_supervisor::egress::client_hello::{Expected, Tracker, Violation};
+use nova_supervisor::protocol::client_hello::{Expected, Tracker, Violation};
 
 const HOST: &str = "api.test";
 const HANDSHAKE: u8 = 0x16;

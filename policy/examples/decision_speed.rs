@@ -12,11 +12,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use nova_policy::bundle::KeyPair;
+use nova_policy::bundle::{KeyPair, verify};
 use nova_policy::host::Host;
 use nova_policy::path::CanonicalPath;
 use nova_policy::publish::{Evaluation, Publish, bundle_for};
-use nova_policy::{Evaluator, Input, NodeData, Policy, SigningKey, VerifyKeys, VerifyOptions, verify};
+use nova_policy::{Evaluator, Input, NodeData, Policy, SigningKey, VerifyKeys, VerifyOptions};
 use serde_json::{Map, Value, json};
 
 use self::client::{OpaClient, Remote};

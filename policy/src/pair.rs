@@ -13,10 +13,9 @@ use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::host::{Host, HostError, parse_port};
 use crate::input::{Input, Peer};
-use crate::judge;
-use crate::meant;
 use crate::never::{self, Never};
 use crate::path::{CanonicalPath, PathError};
+use crate::{judge, meant};
 
 /// The port of a destination outside that is written without one.
 const DEFAULT_PORT: u16 = 443;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use nova_daemon::report::Report;
 use thiserror::Error;
 
 use crate::bundle::{self, Claims, SignError, SigningKey};
 use crate::compile::{self, Options, SourceText, samples};
 use crate::data::NodeData;
 use crate::engine::{VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
-use crate::report::Report;
 use crate::rules::PemLoader;
 
 /// The static Rego of every bundle.

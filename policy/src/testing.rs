@@ -2,13 +2,14 @@
 
 #![allow(clippy::panic, reason = "a test that cannot go on")]
 
+use nova_daemon::report::Report;
+
 use crate::bundle::{KeyPair, SigningKey, VerifyKeys, VerifyOptions, verify};
 use crate::compile::{Options, SourceText, compile_texts};
 use crate::condition::MAX_PATHS;
 use crate::data::NodeData;
 use crate::engine::Policy;
 use crate::publish::{Evaluation, Publish, bundle_for};
-use crate::report::Report;
 
 pub(crate) const NOW: u64 = 1_800_000_000;
 

@@ -7,7 +7,8 @@ use aws_lc_rs::digest;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_policy::bundle::canonical::Json;
-use nova_policy::{VerifyKeys, VerifyOptions, verify};
+use nova_policy::bundle::verify;
+use nova_policy::{VerifyKeys, VerifyOptions};
 use serde::Deserialize;
 
 #[derive(Deserialize)]

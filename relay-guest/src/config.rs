@@ -116,7 +116,8 @@ pub(crate) fn is_socket_name(text: &str) -> bool {
 /// The boot token as 32 hex digits.
 pub(crate) mod token_hex {
     use nova_proto::ids::BootToken;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(token: &BootToken, serializer: S) -> Result<S::Ok, S::Error> {
         let hex: String = token.0.iter().map(|byte| format!("{byte:02x}")).collect();

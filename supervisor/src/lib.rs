@@ -1,35 +1,29 @@
 //! The trusted supervisor of a node: every byte into or out of a workload passes through it.
 //!
-//! Reading order: [`app`] (what is started), [`ingress`] and [`egress`] (what happens to a connection), [`decide`] (the one
+//! Reading order: [`app`] (what is started), [`proxy::ingress`] and [`proxy::egress`] (what happens to a connection), [`authz`] (the one
 //! decision point), [`dial`] (what a permit opens), [`audit`] (what is recorded).
 
-pub mod accept;
 pub mod admin;
 pub mod app;
 pub mod audit;
-pub mod bundles;
+pub mod authz;
 pub mod config;
 pub mod conn;
 pub mod control;
-pub mod copy;
 pub mod credentials;
-pub mod decide;
 pub mod dial;
-pub mod egress;
-pub mod fetch;
-pub mod gate;
-pub mod guestlink;
-pub mod headers;
+pub mod endpoint;
 pub mod identity;
-pub mod ingress;
+pub mod jwt;
+pub mod limits;
 pub mod net;
+pub mod policy;
+pub mod protocol;
+pub mod proxy;
 pub mod reason;
-pub mod serve;
-pub mod state;
 pub mod tls;
-pub mod tokens;
 
-/// Unit tests use the allocator of the program: it counts what each connection holds, see [`state::memory`].
+/// Unit tests use the allocator of the program: it counts what each connection holds, see [`limits::memory`].
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: nova_daemon::sys::Allocator = nova_daemon::sys::Allocator;

@@ -13,7 +13,7 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use nova_harness::bundles::{Node, ONLY_A, now};
-use nova_supervisor::bundles::Outcome;
+use nova_supervisor::policy::bundles::Outcome;
 
 /// One at a time: the children of both tests would hold each other's locks.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -79,7 +79,7 @@ fn child_that_stores_for_ever() {
     else {
         return;
     };
-    let store = nova_supervisor::bundles::BundleStore::open(store.as_ref()).expect("the store");
+    let store = nova_supervisor::policy::bundles::BundleStore::open(store.as_ref()).expect("the store");
     let bundles = std::path::PathBuf::from(bundles);
     let read = |serial: u64| fs::read(bundles.join(format!("{serial}.bundle"))).expect("a bundle");
     let (one, two) = (read(1), read(2));

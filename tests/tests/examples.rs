@@ -206,7 +206,7 @@ fn the_operators_reference_knows_every_reason_of_an_endpoint_and_of_a_bundle() {
     let listed = [
         ("supervisor/src/control/why.rs", "## Phases of an endpoint"),
         ("policy/src/bundle/error.rs", "## Bundles"),
-        ("supervisor/src/bundles/refusal.rs", "## Bundles"),
+        ("supervisor/src/policy/bundles/refusal.rs", "## Bundles"),
     ];
     for (file, heading) in listed {
         let documented = first_cells(section("docs/operator.md", heading));
@@ -336,9 +336,9 @@ fn configuration_keys() -> BTreeMap<String, BTreeSet<String>> {
         .map(|file| read(&format!("supervisor/src/config/{file}.rs")))
         .concat();
     let everybodys = read("daemon/src/config/common.rs").replace("\npub fn ", "\nfn ");
-    let identity = read("supervisor/src/identity/source.rs").replace("\n    pub fn read(", "\nfn identity_source(");
-    let spire =
-        read("supervisor/src/identity/source/spire.rs").replace("\n    pub(super) fn read(", "\nfn identity_source(");
+    let identity = read("supervisor/src/identity/source/mod.rs").replace("\n    pub fn read(", "\nfn identity_source(");
+    let spire = read("supervisor/src/identity/source/spire/mod.rs")
+        .replace("\n    pub(super) fn read(", "\nfn identity_source(");
     let source = own + &everybodys + &identity + &spire;
     let mut keys: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for function in source.replace("\npub(super) fn ", "\nfn ").split("\nfn ").skip(1) {

@@ -9,11 +9,9 @@ use nova_harness::programs::{Ended, PYTHON, go_clients, java_program, run, run_w
 use serde_json::{Value, json};
 
 use crate::calls::Call;
-use crate::curl;
-use crate::databases;
-use crate::git;
 use crate::task::{Target, Task};
 use crate::tools::find;
+use crate::{curl, databases, git};
 
 /// A client, as the table names it.
 pub(crate) struct Client {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use nova_proto::ids::PodUid;
 
-use crate::wire::csi::volume_capability::{AccessType, access_mode::Mode};
+use crate::wire::csi::volume_capability::AccessType;
+use crate::wire::csi::volume_capability::access_mode::Mode;
 use crate::wire::csi::{NodePublishVolumeRequest, VolumeCapability};
 
 const POD_UID: &str = "csi.storage.k8s.io/pod.uid";

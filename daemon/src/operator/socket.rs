@@ -1,11 +1,10 @@
 //! The Unix socket itself: which paths are safe, who may ask on it, and its removal when the process ends.
 
-use std::fs;
-use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use thiserror::Error;
 

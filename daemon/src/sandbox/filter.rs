@@ -56,8 +56,10 @@ pub(super) fn install() -> Result<(), seccompiler::Error> {
 
 /// Returns the syscalls that are allowed if one of their rules matches.
 fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
-    use libc::{F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL};
-    use libc::{FIOCLEX, FIONBIO, FIONREAD, TCGETS, TIOCGWINSZ, TIOCOUTQ};
+    use libc::{
+        F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL, FIOCLEX, FIONBIO, FIONREAD, TCGETS,
+        TIOCGWINSZ, TIOCOUTQ,
+    };
     let one_of = |index, values: &[i32]| -> Result<Vec<_>, _> { values.iter().map(|v| rule(&[(index, *v)])).collect() };
     let thread = u64::from(libc::CLONE_THREAD.unsigned_abs());
     let is_thread = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(thread), thread)?;

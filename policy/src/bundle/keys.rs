@@ -10,13 +10,13 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed2551
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
+use nova_daemon::files;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
 use thiserror::Error;
 
 use super::BundleError;
 use super::token::Token;
-use crate::files;
 
 /// Largest key file read.
 const MAX_KEY_FILE: u64 = 64 * 1024;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest;
-use jsonwebtoken::{Validation, decode, decode_header, errors::ErrorKind};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Validation, decode, decode_header};
 use serde::Deserialize;
 use serde_json::Number;
 

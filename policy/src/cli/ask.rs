@@ -5,9 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use nova_policy::never;
 use nova_policy::pair::Pair;
-use nova_policy::{Evaluator, Input, Policy, bundle};
+use nova_policy::{Evaluator, Input, Policy, bundle, never};
 
 use super::{REFUSED, files};
 

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use nova_policy::bundle::{self, Claims, VerifiedBundle};
+use nova_policy::bundle::{self, Claims, VerifiedBundle, verify};
 use nova_policy::publish::{Evaluation, Publish, bundle_for, is_part_of_bundle};
 use nova_policy::workloads::workload_id;
-use nova_policy::{Policy, SigningKey, VerifyKeys, VerifyOptions, verify};
+use nova_policy::{Policy, SigningKey, VerifyKeys, VerifyOptions};
 use nova_proto::ids::WorkloadId;
 
 use super::{REFUSED, files, sources, time};

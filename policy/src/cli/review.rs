@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use nova_policy::bundle::verify;
 use nova_policy::review::{self, Approval, Comparison, InUse};
-use nova_policy::{SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions, bundle, verify};
+use nova_policy::{SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions, bundle};
 
 use super::{HELD, REFUSED, files, time};
 

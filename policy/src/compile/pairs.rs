@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use nova_daemon::report::{Problem, Report};
+
 use super::resolve::Resolved;
-use crate::report::{Problem, Report};
 use crate::rules::{Destination, HostPattern, Rule};
 
 /// Something that the rules of one pair must agree in: what it is called, and how it shows where a rule has it.

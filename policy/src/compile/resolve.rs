@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::report::{Problem, Report};
+use nova_daemon::report::{Problem, Report};
+
 use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, foreign_uri, refusal};
 use crate::workloads::{Port, Table, Workload};
 

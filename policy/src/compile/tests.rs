@@ -442,7 +442,7 @@ proptest! {
 
 /// The same document with the keys of every map, and on demand its endpoints, in another order.
 fn shuffled(text: &str, seed: u64, endpoints: bool) -> String {
-    let mut report = crate::report::Report::default();
+    let mut report = nova_daemon::report::Report::default();
     let mut root = crate::yaml::parse("f.yaml", text, &mut report).expect("YAML");
     let mut state = seed | 1;
     shuffle(&mut root, &mut state, endpoints);

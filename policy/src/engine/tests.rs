@@ -2,12 +2,13 @@
 
 #![allow(clippy::panic, reason = "a test that cannot go on")]
 
+use nova_proto::ids::SpiffeId;
+
 use super::*;
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Input, Peer};
 use crate::path::CanonicalPath;
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, largest_rule, policy};
-use nova_proto::ids::SpiffeId;
 
 #[derive(serde::Deserialize)]
 struct Case {

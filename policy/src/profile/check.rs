@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nova_daemon::report::Mistake;
 use nova_proto::ids::is_sha256;
 use nova_proto::syscalls::{Answer, FILTER_MAX, HEAD_LEN, MESSAGE_MAX, PATHS_MAX, TEXT_MAX};
 
@@ -11,7 +12,6 @@ use super::error::ProfileError;
 use super::letters::is_plain;
 use super::seccomp::{REGISTERS, Rule, Seccomp};
 use super::{Extension, Profile, VERSION, filter};
-use crate::report::Mistake;
 
 /// Most programs: each start is compared with all of them.
 const MAX_PROGRAMS: usize = 4096;

@@ -1,11 +1,11 @@
 //! Why a profile cannot be used.
 
+use nova_daemon::report::{Mistake, Report};
 use thiserror::Error;
 
 use super::change::Role;
 use crate::bundle::canonical::JsonError;
 use crate::bundle::detached::DetachedError;
-use crate::report::{Mistake, Report};
 
 /// Why a profile cannot be read, approved, signed or trusted.
 #[derive(Debug, Error)]

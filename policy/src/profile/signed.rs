@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nova_daemon::report::Mistake;
 use serde::{Deserialize, Serialize};
 
 use super::approval::{Approval, Approver};
@@ -10,7 +11,6 @@ use super::error::ProfileError;
 use super::{Profile, check, read, tables};
 use crate::bundle::detached::{self, Detached};
 use crate::bundle::{SigningKey, VerifyKeys};
-use crate::report::Mistake;
 
 /// Set apart from every other thing that such a key may sign.
 const TYPE: &str = "nova-profile+jws";

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nova_daemon::report::Report;
 use nova_proto::ids::{RuleId, TenantId, is_sha256};
 
 use super::{
     ExternalCa, MAX_RULES, PemLoader, Rule, RuleSet, check, credentials, destination, names, requests, source,
 };
 use crate::condition::{Block, RuleEntry};
-use crate::report::Report;
 use crate::yaml::{self, Node, Reader, Value};
 
 /// Most external CAs of a file.

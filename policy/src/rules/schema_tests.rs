@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use nova_daemon::report::Report;
 use serde_json::Value as Json;
 
-use super::{Caller, credentials, destination, parse, requests, schema::schema as written};
-use crate::report::Report;
+use super::schema::schema as written;
+use super::{Caller, credentials, destination, parse, requests};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 use crate::yaml::{self, Node, Value};
 

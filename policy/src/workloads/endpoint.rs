@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use nova_daemon::report::Mistake;
 use nova_proto::ids::{BootToken, ImageDigest, PodUid};
 use nova_proto::uds::{Request, SocketFile};
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::{HealthPlan, Limits, Workload};
 use crate::data::is_plain_name;
 use crate::host::Host;
-use crate::report::Mistake;
 
 /// How long open connections may finish when nobody says it.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

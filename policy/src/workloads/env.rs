@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::report::Mistake;
+use nova_daemon::report::Mistake;
 
 /// How the placeholder of a credential starts; its name follows.
 pub const PLACEHOLDER: &str = "nova_credential_";

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use nova_daemon::report::Mistake;
+
 use super::settings::settings;
 use crate::port::Protocol;
-use crate::report::Mistake;
 
 /// What an app is asked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,8 +3,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use nova_daemon::report::Mistake;
+
 use super::settings::settings;
-use crate::report::Mistake;
 
 /// Up to a day: what takes longer is a mistake of the unit.
 const TIME: RangeInclusive<u64> = 1..=86_400_000;

@@ -1,10 +1,10 @@
 //! An exposed port.
 
+use nova_daemon::report::Mistake;
 use nova_proto::ids::PortName;
 
 use super::{HealthCheck, TrustedProxy};
 use crate::port::{Mode, Protocol};
-use crate::report::Mistake;
 
 /// Most ports of a workload.
 pub const MAX_PORTS: usize = 256;

@@ -4,9 +4,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use nova_daemon::report::Mistake;
 use serde_json::Value;
-
-use crate::report::Mistake;
 
 /// Makes a struct out of a table with a row for each setting: `field: type = default, "key" in range;`.
 macro_rules! settings {

@@ -1,9 +1,8 @@
 //! Typed access to YAML nodes. Every mistake is noted and reading goes on, so that one run reports all of them.
 
 use ipnet::IpNet;
+use nova_daemon::report::{Problem, Report};
 use serde_json::Value as Scalar;
-
-use crate::report::{Problem, Report};
 
 use super::{Node, Position, Value};
 

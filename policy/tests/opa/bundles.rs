@@ -6,9 +6,9 @@ use std::path::Path;
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use nova_policy::bundle::{KeyPair, VerifyKeys};
+use nova_policy::bundle::{KeyPair, VerifyKeys, verify};
 use nova_policy::publish::Evaluation;
-use nova_policy::{Evaluator, Input, NodeData, Policy, VerifyOptions, verify};
+use nova_policy::{Evaluator, Input, NodeData, Policy, VerifyOptions};
 
 use super::process::client::Remote;
 use super::process::{self, Server};

@@ -1,9 +1,9 @@
 //! From rules and workloads to policies on every engine, through real signed bundles.
 
-use nova_policy::bundle::{self, Claims, KeyPair};
+use nova_policy::bundle::{self, Claims, KeyPair, verify};
 use nova_policy::compile::{Options, SourceText, compile_texts};
 use nova_policy::publish::{Evaluation, Publish, bundle_for};
-use nova_policy::{NodeData, Policy, SigningKey, VerifyKeys, VerifyOptions, verify};
+use nova_policy::{NodeData, Policy, SigningKey, VerifyKeys, VerifyOptions};
 
 pub(crate) const NOW: u64 = 1_800_000_000;
 pub(crate) const REGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rego/authz.rego");

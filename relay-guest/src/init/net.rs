@@ -1,10 +1,9 @@
 //! The guest's network: `lo` and nothing else. Any other live interface is a way around the supervisor, so the guest does
 //! not start with one.
 
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::{fs, io};
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};

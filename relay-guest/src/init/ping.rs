@@ -10,10 +10,9 @@
 //! The last rule is for `ping` of iputils: it asks the kernel for a source address with a UDP socket to port 1025, and sends
 //! nothing on it. Whatever somebody does send there is dropped by the relay.
 
-use std::fs;
-use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
+use std::{fs, io};
 
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};

@@ -1,7 +1,6 @@
 //! `nova-shim exec`: becomes the app, under Landlock and the filters that the node gives for it.
 
 use std::convert::Infallible;
-use std::env;
 use std::ffi::{CString, OsStr, OsString};
 use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
@@ -10,11 +9,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use nix::sys::prctl;
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use nova_proto::syscalls::{Answer, HEAD_LEN, Plan, Question, parse_head};
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};

@@ -2,11 +2,10 @@
 //! places of its own, counted in what runs out: a handshake may hold up a thread, and an app takes descriptors for as long as it runs.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

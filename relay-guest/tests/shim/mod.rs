@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 
 use nova_proto::syscalls::{Call, Start};
 use rustix::net::sockopt::set_socket_linger;
-use world::World;
 
 use crate::common::eventually;
+use world::World;
 
 const EPERM: i32 = 1;
 const ENOENT: i32 = 2;

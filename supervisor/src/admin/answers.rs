@@ -12,8 +12,8 @@ use super::protocol::{
 };
 use super::{AdminHandles, replay, socket};
 use crate::conn::Live;
-use crate::state::endpoint::{Endpoint, Stage};
-use crate::state::refusals::Refusal;
+use crate::endpoint::refusals::Refusal;
+use crate::endpoint::{Endpoint, Stage};
 
 /// Answers one question. May block: decisions, and a search of the audit log.
 pub(super) fn answer(handles: &AdminHandles, request: Request) -> Result<Value, Failure> {

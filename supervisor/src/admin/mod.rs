@@ -16,13 +16,13 @@ use std::sync::Arc;
 use nova_daemon::operator::{self, OperatorSocket};
 use nova_daemon::part::Parts;
 
-use crate::bundles::BundleFeed;
 use crate::conn::Registry;
 use crate::credentials::Credentials;
+use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
-use crate::state::policy::PolicyCell;
-use crate::state::table::EndpointTable;
+use crate::policy::active::PolicyCell;
+use crate::policy::bundles::BundleFeed;
 
 /// Answers on `socket` until `stop` resolves.
 ///

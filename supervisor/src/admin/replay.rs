@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};
 use super::{AdminHandles, view};
-use crate::bundles::KEPT;
-use crate::decide::{verdict_of, with_abilities};
+use crate::authz::{verdict_of, with_abilities};
+use crate::policy::bundles::KEPT;
 
 /// Longest decision id that is looked for.
 const MAX_ID: usize = 64;

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use super::AdminHandles;
 use super::protocol::SocketView;
 use crate::control::delivery::is_mismatched;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 const MISMATCH: &str = "the pod runs in a guest, whose sockets nobody on the node can reach; its ports must name the socket with target_unix";
 

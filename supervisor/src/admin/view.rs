@@ -7,9 +7,8 @@ use nova_policy::input::Input;
 use serde_json::Value;
 
 use super::AdminHandles;
-use crate::decide::{NoCredential, check_credential, verdict_of};
-
 use super::protocol::{DecisionView, ExplanationView, RuleView, TestView};
+use crate::authz::{NoCredential, check_credential, verdict_of};
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     let verdict = match (decision.allow, decision.would_deny) {

@@ -24,9 +24,9 @@ use nova_proto::uds::{CALL_SOCKET, SocketFile};
 
 use super::guests::Door;
 use super::task::Task;
-use crate::accept::CallSocket;
+use crate::endpoint::EndpointSpec;
 use crate::net::pair::Pair;
-use crate::state::endpoint::EndpointSpec;
+use crate::proxy::accept::CallSocket;
 
 /// Most dependencies with a socket: the folder has room for few files, and the app needs some.
 const MOST: usize = 16;
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn there_is_a_socket_for_the_proxy_and_one_for_each_dependency_that_has_room() {
-        let mut spec = EndpointSpec::clone(&crate::state::table::tests::endpoint("a", "10.0.0.1", 3).spec());
+        let mut spec = EndpointSpec::clone(&crate::endpoint::table::tests::endpoint("a", "10.0.0.1", 3).spec());
         let dependency =
             |host: &str| Dependency { host: Host::parse(host).expect("a host"), port: 443, guest_ip: None };
         spec.dependencies = vec![dependency("db.t.nova"), dependency(&"h".repeat(60))];

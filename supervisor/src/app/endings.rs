@@ -5,9 +5,9 @@ use std::time::SystemTime;
 
 use nova_daemon::part::Part;
 
+use crate::endpoint::Endpoint;
+use crate::endpoint::table::EndpointTable;
 use crate::identity::{Ending, PodCas};
-use crate::state::endpoint::Endpoint;
-use crate::state::table::EndpointTable;
 
 /// Watches the CAs of all pods.
 pub(super) struct PodCaEndings {

@@ -15,11 +15,11 @@ use nova_policy::input::Direction;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-use crate::accept::{CallSocket, GuestArrival, Workers};
 use crate::audit::{AuditSink, Kind, Record};
+use crate::endpoint::{Admission, Endpoint, EndpointSpec, Stage};
+use crate::policy::active::PolicyCell;
+use crate::proxy::accept::{CallSocket, GuestArrival, Workers};
 use crate::reason::Reason;
-use crate::state::endpoint::{Admission, Endpoint, EndpointSpec, Stage};
-use crate::state::policy::PolicyCell;
 
 /// How long a connection of a guest may wait for its turn when they come faster than the endpoint's rate.
 const LONGEST_TURN: Duration = Duration::from_secs(10);

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use nova_daemon::metrics::Sheet;
 use nova_daemon::part::Part;
 
+use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, Svid};
-use crate::state::table::EndpointTable;
 
 /// The SVIDs that are in force.
 pub(super) struct Identities {

@@ -12,9 +12,9 @@ use crate::config::{Config, InterceptionConfig, Mode};
 use crate::credentials::Credentials;
 use crate::dial::Parents;
 use crate::identity::{DevCa, IdentityError, IdentitySource, PodCas};
-use crate::net::guard::AddressGuard;
+use crate::jwt::{Issuers, KeyError, Timing};
+use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
-use crate::tokens::{Issuers, KeyError, Timing};
 
 #[derive(Clone)]
 pub(super) struct Inputs {

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::audit::AuditSink;
 use crate::control::Control;
 use crate::net::pair::Pair;
-use crate::state::policy::PolicyCell;
+use crate::policy::active::PolicyCell;
 
 /// How often the audit log is looked at.
 const LOOK: Duration = Duration::from_millis(250);

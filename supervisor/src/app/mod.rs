@@ -29,34 +29,33 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::clock;
 use nova_daemon::operator::{OperatorSocket, SocketError};
 use nova_daemon::part::{Part, Parts};
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::Ending;
 use nova_daemon::sandbox::{Confinement, SandboxError};
-use nova_daemon::sys;
 use nova_daemon::watchdog::Watchdog;
+use nova_daemon::{clock, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
 use self::data::{DataService, Shared};
 use self::inputs::{Inputs, with_causes};
 use self::parts::Stopping;
-use crate::accept::Workers;
 use crate::admin::{self, AdminHandles};
 use crate::audit::{self, AuditSink, Leftovers};
-use crate::bundles::{BundleFeed, BundleStore};
 use crate::config::{Config, EndpointSource, RouteConfig};
 use crate::control::client::{Client, Introduction};
 use crate::control::{Control, PolicyView, Services, Timing};
 use crate::identity::{DevCa, IdentityConfig};
+use crate::limits::budget::Budget;
+use crate::limits::memory;
 use crate::net::pair::Pair;
 use crate::net::routes::{RouteHelper, Routes, refuse_forwarding};
 use crate::net::run_dir::{RunDir, RunDirError};
 use crate::net::slot::{Slot, SlotError};
-use crate::state::budget::Budget;
-use crate::state::memory;
+use crate::policy::bundles::{BundleFeed, BundleStore};
+use crate::proxy::accept::Workers;
 
 /// Why the supervisor does not start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +77,7 @@ pub enum AppError {
     Mistakes(Vec<String>),
     /// The bundle store.
     #[error("bundle store")]
-    Store(#[from] crate::bundles::StoreError),
+    Store(#[from] crate::policy::bundles::StoreError),
     /// Another instance has the slot.
     #[error("slot of this instance")]
     Slot(#[from] SlotError),
@@ -117,7 +116,7 @@ pub enum AppError {
 pub fn run(config: Config) -> Result<(), AppError> {
     let started = Instant::now();
     sys::give_memory_back();
-    crate::headers::add_identity(&config.identity_headers);
+    crate::protocol::headers::add_identity(&config.identity_headers);
     let files = privileges::raise_file_limit().map_err(system("raising the limit of open files"))?;
     let budget = Budget::of(files, memory::for_connections());
     let unconfined = preflight::unconfined(&config);

@@ -15,8 +15,8 @@ use super::migration::Migration;
 use super::sockets::Sockets;
 use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
+use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentityConfig;
-use crate::state::table::EndpointTable;
 use crate::tls::web_roots_warning;
 
 pub(super) fn all(

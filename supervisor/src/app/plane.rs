@@ -18,18 +18,18 @@ use super::data::Shared;
 use super::guests::{self, ByCid, Door, HybridGuest, VsockGuest};
 use super::stale;
 use super::task::Task;
-use crate::accept::Workers;
 use crate::audit::AuditSink;
 use crate::config::{Config, CredentialConfig};
 use crate::control::DataPlane;
 use crate::credentials::Credentials;
 use crate::dial;
-use crate::guestlink::{LinkPorts, Unwell};
+use crate::endpoint::Endpoint;
+use crate::endpoint::port::{PortStage, takes_place_of};
+use crate::net::guest::{LinkPorts, Unwell};
 use crate::net::listen;
 use crate::net::pair::Pair;
-use crate::state::endpoint::Endpoint;
-use crate::state::policy::PolicyCell;
-use crate::state::port::{PortStage, takes_place_of};
+use crate::policy::active::PolicyCell;
+use crate::proxy::accept::Workers;
 use crate::tls::Certificates;
 
 /// A health check takes at most this long; the control service bounds it further.

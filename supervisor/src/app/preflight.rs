@@ -11,7 +11,6 @@ use nova_policy::workloads::{Backend, Endpoint, Placement, PortTarget, Table};
 
 use super::inputs::Inputs;
 pub use super::inputs::with_causes;
-use crate::bundles::BundleStore;
 use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
 use crate::control::file::{FileError, FileSource};
@@ -20,6 +19,7 @@ use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
 use crate::net::apps::AppSockets;
 use crate::net::routes::{refuse_forwarding, refuse_initial_namespace};
 use crate::net::run_dir::RunDir;
+use crate::policy::bundles::BundleStore;
 
 /// Every mistake, as a sentence with its section and what to do.
 #[must_use]

@@ -8,8 +8,8 @@ use nova_daemon::part::Part;
 use nova_proto::uds::Reason;
 
 use crate::control::delivery::is_mismatched;
+use crate::endpoint::table::EndpointTable;
 use crate::net::apps::AppSockets;
-use crate::state::table::EndpointTable;
 
 /// Counts and warnings.
 pub(super) struct Sockets {

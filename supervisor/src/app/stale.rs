@@ -8,9 +8,9 @@ use futures_util::FutureExt;
 
 use super::task::Task;
 use crate::credentials::Credentials;
+use crate::endpoint::Endpoint;
 use crate::net::pair::Pair;
-use crate::state::endpoint::Endpoint;
-use crate::state::policy::PolicyCell;
+use crate::policy::active::PolicyCell;
 
 /// How often the values and the other instance are looked at.
 const LOOK: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@ use std::time::Instant;
 use nova_policy::workloads::State;
 use tokio::sync::watch;
 
-use crate::state::endpoint::Stage;
-use crate::state::table::EndpointTable;
+use crate::endpoint::Stage;
+use crate::endpoint::table::EndpointTable;
 
 /// Waits for the endpoints of the first snapshot that are READY. One of them that ends meanwhile is waited for no longer.
 pub(super) async fn tell_time_to_serving(started: Instant, table: Arc<EndpointTable>) {
@@ -33,7 +33,7 @@ fn stages_of_ready(table: &EndpointTable) -> Vec<watch::Receiver<Stage>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::table::tests::endpoint;
+    use crate::endpoint::table::tests::endpoint;
 
     #[test]
     fn an_endpoint_that_ends_before_all_others_serve_is_not_kept() {

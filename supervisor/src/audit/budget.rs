@@ -11,8 +11,8 @@ use nova_daemon::audit::Health;
 use nova_daemon::bucket::Bucket;
 use nova_proto::ids::PodUid;
 
-use crate::state::Source;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
+use crate::limits::Source;
 
 /// By default an endpoint may take a twentieth of the free disk space in an hour: after a night of ten hours, one
 /// endpoint alone has left more than half.
@@ -112,7 +112,7 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::state::table::tests::endpoint;
+    use crate::endpoint::table::tests::endpoint;
 
     fn spec(pod: &str) -> Arc<EndpointSpec> {
         endpoint(pod, "10.0.0.1", 3).spec()

@@ -7,8 +7,8 @@ use nova_daemon::metrics::{Counts, Sheet};
 use nova_policy::input::Direction;
 
 use super::line::{Kind, Line, Verdict};
+use crate::limits::memory;
 use crate::reason::Reason;
-use crate::state::memory;
 
 /// Counts of all records that have ended.
 #[derive(Default)]

@@ -10,8 +10,8 @@ use nova_proto::ids::PodUid;
 
 use super::line::{Kind, Line, Verdict};
 use super::sink::{AuditSink, next_decision_id};
+use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
-use crate::state::endpoint::EndpointSpec;
 
 /// What `Record` and `Sent` have in common: the line, and how the stages fill it.
 pub struct Entry {

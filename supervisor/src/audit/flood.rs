@@ -11,9 +11,9 @@ use nova_proto::ids::PodUid;
 
 use super::budget::{Budgets, Taken};
 use super::line::{Kind, Line, Verdict};
+use crate::endpoint::EndpointSpec;
+use crate::limits::Source;
 use crate::reason::Reason;
-use crate::state::Source;
-use crate::state::endpoint::EndpointSpec;
 
 /// A denial whose line is longer than so many bytes counts as several.
 const LINE: usize = 512;

@@ -10,8 +10,8 @@ use nova_policy::input::{Direction, Input, LineFields, Phase};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
+use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
-use crate::state::endpoint::EndpointSpec;
 
 /// What a line is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]

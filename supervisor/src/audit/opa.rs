@@ -140,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::state::policy::testing::policy;
+    use crate::policy::active::testing::policy;
 
     const ISSUER: &str = "https://issuer.example";
 

@@ -17,8 +17,8 @@ use nova_policy::input::{Direction, Input};
 use super::entry::Entry;
 use super::line::{Kind, Verdict};
 use super::sink::AuditSink;
+use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
-use crate::state::endpoint::EndpointSpec;
 
 /// An open record. Starts as a denial with [`Reason::Aborted`], so that the line of a call that is cut short says so.
 pub struct Record {

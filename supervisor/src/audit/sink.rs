@@ -19,7 +19,7 @@ use super::flood::{self, Counted, Floods};
 use super::line::{Kind, Line};
 use super::opa::Events;
 use crate::config::{AuditConfig, NodeConfig};
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// Denials beyond an endpoint's budget are summed up this often.
 const SUM_EVERY: Duration = Duration::from_secs(1);

@@ -11,9 +11,8 @@ use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 
 use super::{
     AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig, Reach,
-    ResolverConfig, RouteConfig, TrustConfig,
+    ResolverConfig, RouteConfig, TrustConfig, credentials, egress, interception, sockets, tables, value,
 };
-use super::{credentials, egress, interception, sockets, tables, value};
 use crate::identity::IdentityConfig;
 
 const SECTIONS: [&str; 19] = [

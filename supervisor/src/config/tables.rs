@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use nova_daemon::config::{Document, Section};
 
-use super::value;
-use super::{CertificateConfig, FederatedConfig, KeySource, Reach, TokenConfig, TrustConfig};
+use super::{CertificateConfig, FederatedConfig, KeySource, Reach, TokenConfig, TrustConfig, value};
 
 /// Clocks of providers and ours differ by less.
 const LEEWAY: Duration = Duration::from_secs(30);

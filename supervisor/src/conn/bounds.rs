@@ -7,17 +7,17 @@ use std::time::Duration;
 use nova_policy::workloads::Limits;
 
 use super::body::BodyRules;
-use crate::gate;
-use crate::state::endpoint::Endpoint;
-use crate::state::flow::Flow;
-use crate::state::pace::Pace;
+use crate::endpoint::Endpoint;
+use crate::endpoint::bandwidth::Pace;
+use crate::limits::flow::Flow;
+use crate::protocol::framing;
 
 /// The bounds of one connection on which requests come.
 pub struct HttpBounds {
     /// Size and time of a request's head.
-    pub gate: gate::Limits,
+    pub gate: framing::Limits,
     /// Size of an answer's head.
-    pub answer_gate: gate::Limits,
+    pub answer_gate: framing::Limits,
     /// How long the connection may be without a request.
     pub idle: Duration,
     /// Rules for the bodies of requests.
@@ -33,13 +33,13 @@ impl HttpBounds {
         // One `Rc` per connection: requests must not touch a reference count that threads share.
         let pace = |flow| Rc::new(Pace::new(endpoint, flow));
         Self {
-            gate: gate::Limits {
+            gate: framing::Limits {
                 head_bytes: limits.header_bytes,
                 head_time: limits.header_time,
                 ws_targets: flow == Flow::FromGuest,
-                ..gate::Limits::default()
+                ..framing::Limits::default()
             },
-            answer_gate: gate::Limits { head_bytes: limits.header_bytes, ..gate::Limits::default() },
+            answer_gate: framing::Limits { head_bytes: limits.header_bytes, ..framing::Limits::default() },
             idle: limits.idle_time,
             requests: BodyRules::request(pace(flow), limits.body_time),
             answers: BodyRules::answer(pace(flow.back()), limits.answer_time),

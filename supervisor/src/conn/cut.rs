@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 use super::event::Event;
 use super::peer::PeerWatch;
+use crate::endpoint::port::{OpenPort, PortStage};
+use crate::endpoint::{Endpoint, Stage};
+use crate::limits::eviction::Eviction;
+use crate::limits::memory;
+use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
-use crate::state::endpoint::{Endpoint, Stage};
-use crate::state::eviction::Eviction;
-use crate::state::memory;
-use crate::state::policy::PolicyCell;
-use crate::state::port::{OpenPort, PortStage};
 
 /// How long a connection may take to end by itself once its endpoint is closed or suspended.
 const OVERDUE: Duration = Duration::from_millis(500);
@@ -228,7 +228,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::state::table::tests::endpoint;
+    use crate::endpoint::table::tests::endpoint;
 
     const CONNECTIONS: usize = 2000;
 

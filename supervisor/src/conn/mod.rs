@@ -26,8 +26,8 @@ use std::time::Instant;
 use nova_policy::input::Direction;
 
 use crate::audit::{AuditSink, Kind, Record};
+use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
-use crate::state::endpoint::{Admission, Endpoint, EndpointSpec};
 
 pub use bounds::HttpBounds;
 pub use cut::{Cut, until_closed, until_overdue, until_port_overdue};

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use tokio::time::Instant;
 
-use crate::gate::deadline::Deadline;
-use crate::state::pace::Pace;
+use crate::endpoint::bandwidth::Pace;
+use crate::protocol::framing::deadline::Deadline;
 
 /// Rules for the bodies of one direction of a connection.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::body::ReplyBody;
 use crate::audit::{Entry, next_decision_id};
-use crate::gate::Fault;
+use crate::protocol::framing::Fault;
 use crate::reason::{Public, Reason};
 
 /// Carries the decision id to the caller.

@@ -3,8 +3,8 @@
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
-use crate::gate::io::GatedIo;
 use crate::net::stream::Prefixed;
+use crate::protocol::framing::io::GatedIo;
 
 /// The connection behind the last message that hyper has read, with what has come already; `None` if it broke off.
 pub async fn taken_back(upgrade: OnUpgrade) -> Option<Prefixed> {

@@ -8,7 +8,7 @@ use nova_policy::never;
 use nova_policy::path::CanonicalPath;
 
 use crate::audit::Record;
-use crate::gate::on_the_wire;
+use crate::protocol::framing::on_the_wire;
 use crate::reason::Reason;
 
 /// The canonical path of a target; `*` is for OPTIONS alone. The record gets what is wrong with it.

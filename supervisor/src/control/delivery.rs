@@ -5,8 +5,8 @@ use nova_proto::uds::Reason;
 
 use super::order::{Rejection, Row, Update};
 use super::why::Why;
+use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
-use crate::state::endpoint::EndpointSpec;
 
 /// What to do where an app is called on its socket, and the node reaches none.
 pub const DISABLED: &str = "this node reaches no sockets of apps: add a section [sockets] to supervisor.toml";

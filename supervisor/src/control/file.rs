@@ -12,7 +12,7 @@ use super::mistakes::Mistakes;
 use super::order::{Row, Update};
 use super::service::Control;
 use super::why::Why;
-use crate::bundles::MAX_BYTES;
+use crate::policy::bundles::MAX_BYTES;
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@ use nova_proto::ids::WorkloadId;
 
 use super::order::{Rejection, Row};
 use super::why::Why;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// The mistakes of one endpoint, each with its reason.
 #[derive(Default)]

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! * [`table`] holds every rule of the control protocol and does no input or output.
-//! * [`life`] is the life of one endpoint, and does none either.
-//! * [`service`] owns the table and one [`lifecycle`] task per endpoint, which does what its life says.
+//! * [`state_machine`] is the life of one endpoint, and does none either.
+//! * [`service`] owns the table and one [`driver`] task per endpoint, which does what its life says.
 //! * [`delivery`] refuses endpoints whose app has a socket that this node cannot reach.
 //! * [`convert`] is the only place that sees generated gRPC types besides [`client`].
 //! * [`plane`] is what the lifecycle needs from the rest of the program, as traits.
@@ -19,14 +19,14 @@ pub mod board;
 pub mod client;
 pub mod convert;
 pub mod delivery;
+pub mod driver;
 pub mod file;
-pub mod life;
-pub mod lifecycle;
 mod lost;
 mod mistakes;
 pub mod order;
 pub mod plane;
 pub mod service;
+pub mod state_machine;
 pub mod stream;
 pub mod table;
 pub mod why;

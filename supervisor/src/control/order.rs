@@ -5,7 +5,7 @@ use std::fmt;
 use nova_proto::ids::PodUid;
 
 use super::why::Why;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// One generation of one pod.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

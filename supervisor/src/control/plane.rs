@@ -11,14 +11,14 @@ use nova_policy::workloads::Port;
 use tokio::sync::watch;
 
 use crate::credentials::Credentials;
-use crate::guestlink::Unwell;
+use crate::endpoint::table::EndpointTable;
+use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
+use crate::net::guest::Unwell;
 use crate::net::pair::Pair;
 use crate::net::routes::{RouteError, Routes};
-use crate::state::endpoint::{Endpoint, EndpointSpec};
-use crate::state::policy::PolicyCell;
-use crate::state::table::EndpointTable;
+use crate::policy::active::PolicyCell;
 
 /// Everything an endpoint's life needs.
 #[derive(Clone)]

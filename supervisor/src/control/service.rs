@@ -9,16 +9,16 @@ use tokio::task::{Id, JoinError, JoinSet};
 
 use super::board::{Board, Status};
 use super::delivery;
-use super::life::{End, Goal};
-use super::lifecycle::{EndpointTask, Reporter};
+use super::driver::{EndpointTask, Reporter};
 use super::lost::Lost;
 use super::order::{Key, Update};
 use super::plane::Services;
+use super::state_machine::{End, Goal};
 use super::table::{Action, Table, Verdict, pod_of};
 use super::why::{Phase, Why};
-use crate::state::endpoint::{Endpoint, EndpointSpec, Stage};
-use crate::state::refusals::Refusal;
-use crate::state::table::EndpointTable;
+use crate::endpoint::refusals::Refusal;
+use crate::endpoint::table::EndpointTable;
+use crate::endpoint::{Endpoint, EndpointSpec, Stage};
 
 /// Actions of an update that are done before other tasks have their turn.
 const AT_ONCE: usize = 64;

@@ -1,7 +1,6 @@
 //! The phases of `control.proto` and the closed set of reasons that go with them.
 
-use nova_proto::control as proto;
-use nova_proto::uds;
+use nova_proto::{control as proto, uds};
 
 use crate::reason::Reason;
 

@@ -18,8 +18,8 @@ use nova_policy::workloads::Workload;
 
 use super::value::{Value, ValueError};
 use super::{Absent, Credential, Source};
+use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, read_secret};
-use crate::state::table::EndpointTable;
 
 /// Most credentials of a node.
 const MAX_FILES: usize = 1_000;

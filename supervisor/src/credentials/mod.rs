@@ -29,9 +29,9 @@ use nova_daemon::part::Part;
 use nova_policy::workloads::Workload;
 
 use crate::config::CredentialConfig;
+use crate::endpoint::EndpointSpec;
+use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
-use crate::state::endpoint::EndpointSpec;
-use crate::state::table::EndpointTable;
 
 pub use self::echo::{Said, Search, Secret};
 pub use self::fault::Fault;

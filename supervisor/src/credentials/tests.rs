@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use super::*;
-use crate::state::table::tests::endpoint;
+use crate::endpoint::table::tests::endpoint;
 
 fn write(path: &Path, text: &str, mode: u32) {
     let beside = path.with_extension("new");

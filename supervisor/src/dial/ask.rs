@@ -12,8 +12,8 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
 
 use crate::conn::body::{AnswerBody, Received, RequestBody, Upload};
-use crate::gate::OpenedStreams;
-use crate::state::memory;
+use crate::limits::memory;
+use crate::protocol::framing::OpenedStreams;
 
 /// Is told of interim answers, in the order in which they come.
 pub trait Hear: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static {}

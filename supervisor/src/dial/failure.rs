@@ -3,10 +3,10 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::net::guard::Forbidden;
+pub use crate::limits::circuit_breaker::DialFailure;
 use crate::net::outbound::ConnectError;
+use crate::net::ssrf_guard::Forbidden;
 use crate::reason::Reason;
-pub use crate::state::destinations::DialFailure;
 
 /// The workload's address is not usable here: its route is gone, or it belongs to another node by now.
 const NO_SOURCE: &str = "no_source_address";

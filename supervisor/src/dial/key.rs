@@ -7,9 +7,9 @@ use nova_proto::ids::PodUid;
 
 use super::parent::NextHop;
 use super::{Dialer, Speaks};
-use crate::decide::Permit;
-use crate::gate::Limits;
-use crate::state::endpoint::{Endpoint, EndpointSpec};
+use crate::authz::Permit;
+use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::protocol::framing::Limits;
 
 /// What calls that share connections have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

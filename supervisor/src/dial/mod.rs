@@ -4,6 +4,7 @@
 mod ask;
 mod failure;
 mod form;
+mod happy_eyeballs;
 mod health;
 mod http;
 mod key;
@@ -13,7 +14,6 @@ mod parent;
 mod ping;
 mod pool;
 mod pooled;
-mod race;
 mod resolve;
 mod retry_copy;
 mod shared;
@@ -31,22 +31,22 @@ use nova_policy::data::EgressTarget;
 use nova_policy::input::Direction;
 use tokio::net::TcpStream;
 
+use self::happy_eyeballs::race;
 use self::only_http1::OnlyHttp1;
-use self::race::race;
 use self::resolve::Sources;
 use crate::audit::Record;
-use crate::decide::Permit;
-use crate::gate::Limits;
-use crate::guestlink::{self, LinkPorts};
-use crate::net::guard::AddressGuard;
-use crate::net::outbound;
-use crate::net::resolve::Resolver;
+use crate::authz::Permit;
+use crate::endpoint::table::EndpointTable;
+use crate::endpoint::{Endpoint, EndpointSpec, Stage};
+use crate::limits::circuit_breaker::Trial;
+use crate::limits::links::Link;
+use crate::net::dns::Resolver;
+use crate::net::guest::LinkPorts;
+use crate::net::ssrf_guard::AddressGuard;
 use crate::net::stream::Stream;
+use crate::net::{guest, outbound};
+use crate::protocol::framing::Limits;
 use crate::reason::Reason;
-use crate::state::destinations::Trial;
-use crate::state::endpoint::{Endpoint, EndpointSpec, Stage};
-use crate::state::links::Link;
-use crate::state::table::EndpointTable;
 use crate::tls::{TrustCell, Versions};
 
 pub use self::ask::Hear;
@@ -167,7 +167,7 @@ impl Dialer {
         let link = link.map_err(|_| DialFailure::because(Reason::LimitConnections, RELAY))?;
         let opened = self.links.open(spec, &port.target).await.map_err(|error| {
             tracing::debug!(workload = %spec.workload.id, %error, "guest dial failed");
-            let (reason, detail) = guestlink::reason(&error);
+            let (reason, detail) = guest::reason(&error);
             DialFailure::because(reason, detail)
         })?;
         Ok((opened, link))

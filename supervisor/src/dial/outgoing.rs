@@ -1,6 +1,6 @@
 //! Whether anything of a request has left, for its record: one that may have been acted on is never called refused.
 
-use crate::gate::{GateHandle, OpenedStreams};
+use crate::protocol::framing::{GateHandle, OpenedStreams};
 
 /// How far a connection was before a request was handed to it.
 pub enum Outgoing {

@@ -4,10 +4,10 @@ use std::io;
 use std::net::IpAddr;
 
 use super::{DialFailure, Dialer};
-use crate::decide::Permit;
+use crate::authz::Permit;
+use crate::endpoint::Endpoint;
 use crate::net::ping::{self, Ping, PingError};
 use crate::reason::Reason;
-use crate::state::endpoint::Endpoint;
 
 impl Dialer {
     /// Pings the address that a permit for ICMP names, from the caller's own address.

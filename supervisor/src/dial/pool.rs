@@ -14,11 +14,11 @@ use super::http::HttpUpstream;
 use super::only_http1::Finding;
 use super::shared::{Most, Shared};
 use super::{Key, Speaks};
-use crate::gate::Limits;
+use crate::endpoint::quota::{Lease, Quota};
 use crate::identity::not_after;
 use crate::net::stream::Stream;
+use crate::protocol::framing::Limits;
 use crate::reason::Reason;
-use crate::state::quota::{Lease, Quota};
 
 /// Most idle connections per key. As many as callers keep busy at a time: with fewer, one in seven requests of 64 callers
 /// pays for a dial through the guest's relay.
@@ -264,7 +264,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::state::table::tests::endpoint;
+    use crate::endpoint::table::tests::endpoint;
 
     fn quota() -> Rc<Quota> {
         Quota::new(&endpoint("a", "10.0.0.1", 3))

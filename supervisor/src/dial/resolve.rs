@@ -8,14 +8,14 @@ use nova_policy::data::EgressTarget;
 use nova_policy::host::Host;
 use nova_proto::ids::SpiffeId;
 
-use super::race::{in_turn, shuffle};
+use super::happy_eyeballs::{in_turn, shuffle};
 use super::{DialFailure, Dialer};
-use crate::net::guard::{Forbidden, Purpose};
+use crate::endpoint::{Endpoint, EndpointSpec, Stage};
+use crate::limits::names::Found;
+use crate::net::dns::{Families, LookupError};
 use crate::net::outbound;
-use crate::net::resolve::{Families, LookupError};
+use crate::net::ssrf_guard::{Forbidden, Purpose};
 use crate::reason::Reason;
-use crate::state::endpoint::{Endpoint, EndpointSpec, Stage};
-use crate::state::names::Found;
 
 /// Most addresses of one name that are tried. All of its addresses are checked.
 const MOST_TRIED: usize = 8;

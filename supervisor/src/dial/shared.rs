@@ -16,11 +16,11 @@ use http::{Request, Response};
 
 use super::ask::{Hear, Unanswered, ask};
 use crate::conn::body::{AnswerBody, RequestBody};
-use crate::gate::{CountedIo, OpenedStreams, Peer};
+use crate::endpoint::quota::Lease;
+use crate::limits::memory;
 use crate::net::stream::{Prefixed, Stream};
+use crate::protocol::framing::{CountedIo, OpenedStreams, Peer};
 use crate::reason::Reason;
-use crate::state::memory;
-use crate::state::quota::Lease;
 use crate::tls::{Callee, until_distrusted};
 
 /// Most exchanges on one connection at a time, unless the app allows fewer.

@@ -5,7 +5,7 @@ use nova_policy::data::EgressTarget;
 use nova_policy::input::Phase;
 use nova_policy::workloads::Protocol;
 
-use crate::decide::Permit;
+use crate::authz::Permit;
 use crate::net::stream::Stream;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP2};
 

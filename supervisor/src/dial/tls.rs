@@ -13,11 +13,11 @@ use tokio_rustls::TlsConnector;
 
 use super::DialFailure;
 use super::speaks::Alpn;
-use crate::decide::Permit;
+use crate::authz::Permit;
+use crate::endpoint::Endpoint;
 use crate::identity::RootSet;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
-use crate::state::endpoint::Endpoint;
 use crate::tls::{
     ALPN_HTTP2, Callee, ExternalRoots, HandshakeFailure, TrustCell, Versions, client_config_for_external,
     client_config_for_workload,
@@ -196,8 +196,8 @@ fn reason_of(failure: HandshakeFailure) -> Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoint::table::tests::endpoint;
     use crate::identity::{TrustBundles, TrustDomain};
-    use crate::state::table::tests::endpoint;
 
     #[test]
     fn callers_and_callees_that_are_gone_take_no_memory_without_end() {

@@ -7,7 +7,7 @@ use nova_daemon::peer;
 use nova_daemon::unix::UnixStream;
 use tokio::net::TcpStream;
 
-use super::guard::{AddressGuard, Purpose};
+use super::ssrf_guard::{AddressGuard, Purpose};
 
 /// Connects to a host that the configuration names.
 ///

@@ -2,14 +2,16 @@
 
 pub mod apps;
 pub mod direct;
-pub mod guard;
+pub mod dns;
+pub mod guest;
+pub mod http_client;
 pub mod listen;
 pub mod outbound;
 pub mod pair;
 pub mod ping;
-pub mod resolve;
 pub mod routes;
 pub mod run_dir;
 pub mod slot;
+pub mod ssrf_guard;
 pub mod stream;
 mod waiting;

@@ -15,10 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{client, server};
 
-use crate::gate::deadline::Deadline;
-use crate::state::destinations::Place;
-use crate::state::links::Link;
-use crate::state::memory;
+use crate::limits::circuit_breaker::Place;
+use crate::limits::links::Link;
+use crate::limits::memory;
+use crate::protocol::framing::deadline::Deadline;
 use crate::tls::Callee;
 
 /// A connection.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nova_proto::ids::SpiffeId;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
@@ -14,7 +15,6 @@ use super::recent::identify_recent;
 use super::web::web_roots;
 use super::{SvidCell, TrustCell, VERSIONS, VERSIONS_WITH_1_2, Versions, alpn_protocols, provider};
 use crate::identity::{HostRoots, RootSet, Usage, verify_host};
-use nova_proto::ids::SpiffeId;
 
 /// The configuration for connections to one workload: the server must be exactly `expected` by our own bundle.
 ///

@@ -15,9 +15,9 @@ use nova_harness::bundles::{ALSO_B, NODE, Node, ONLY_A, X_DELETES_A, X_READS_A, 
 use nova_harness::until;
 use nova_policy::input::Input;
 use nova_supervisor::admin::{AdminHandles, serve};
-use nova_supervisor::bundles::BundleFeed;
 use nova_supervisor::conn::{Live, Registry};
 use nova_supervisor::identity::{DevCa, DevSource};
+use nova_supervisor::policy::bundles::BundleFeed;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

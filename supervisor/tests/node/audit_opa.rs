@@ -1,7 +1,7 @@
 //! The decision log in OPA's form: one event per decision, nothing secret in it, and the names that real OPA writes.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
-#[path = "../../../policy/tests/opa/process.rs"]
+#[path = "../../../policy/tests/opa/process/mod.rs"]
 mod opa;
 
 use std::collections::BTreeSet;

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use nova_harness::{A, HTTPS, Node, Plan, RAW, Tls, in_time, is, issue, read_answer, read_head, read_request, until};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::gate::{Exchange, Limits};
 use nova_supervisor::identity::Issued;
+use nova_supervisor::protocol::framing::{Exchange, Limits};
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 

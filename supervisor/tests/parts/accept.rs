@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use nova_harness::{PATIENCE, unshared, until};
 use nova_policy::workloads::{Port, parse_in};
-use nova_supervisor::accept::{CallSocket, Service, Workers};
+use nova_supervisor::endpoint::port::{OpenPort, PortStage};
+use nova_supervisor::endpoint::{Admission, Endpoint, Stage};
 use nova_supervisor::net::listen;
-use nova_supervisor::state::endpoint::{Admission, Endpoint, Stage};
-use nova_supervisor::state::port::{OpenPort, PortStage};
+use nova_supervisor::proxy::accept::{CallSocket, Service, Workers};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;

@@ -12,7 +12,7 @@ use nova_harness::bundles::{
 };
 use nova_policy::bundle::{Claims, KeyPair, SigningKey, build};
 use nova_proto::ids::WorkloadId;
-use nova_supervisor::bundles::{BundleFeed, KEPT, Outcome, StoreError};
+use nova_supervisor::policy::bundles::{BundleFeed, KEPT, Outcome, StoreError};
 
 /// A node where serial 5 is active.
 fn node_with_5() -> (Node, BundleFeed) {
@@ -135,7 +135,7 @@ fn a_bundle_that_is_no_file_or_has_gone_is_refused() {
     assert_eq!(feed.poll(now()), Outcome::Refused("bundle_unreadable"), "and a pipe does not hang the feed");
     fs::remove_file(&node.file).expect("removed");
     let huge = fs::File::create(&node.file).expect("created");
-    huge.set_len(nova_supervisor::bundles::MAX_BYTES + 1).expect("a sparse file");
+    huge.set_len(nova_supervisor::policy::bundles::MAX_BYTES + 1).expect("a sparse file");
     assert_eq!(feed.poll(now()), Outcome::Refused("too_large"));
     assert_eq!(node.active(), Some(5));
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nova_harness::bundles::{ALSO_B, HOUR, NODE, Node, ONLY_A, X_READS_A, X_READS_B, impatient, signed};
 use nova_policy::bundle::{KeyPair, SigningKey};
-use nova_supervisor::bundles::{BundleFeed, Outcome, Timing};
 use nova_supervisor::config::{BundleSource, BundleUrl, HttpSource, Reach};
+use nova_supervisor::policy::bundles::{BundleFeed, Outcome, Timing};
 
 /// Longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nova_harness::bundles::{Node, ONLY_A, impatient, put};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::bundles::BundleFeed;
 use nova_supervisor::config::{BundleSource, BundleUrl, HttpSource, Reach};
 use nova_supervisor::identity::{DevCa, Issued};
+use nova_supervisor::policy::bundles::BundleFeed;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 

@@ -9,7 +9,7 @@ use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::convert;
-use nova_supervisor::state::endpoint::Stage;
+use nova_supervisor::endpoint::Stage;
 
 use crate::control_support::{FakeNovalet, Node, endpoint, remove, snapshot, until};
 

@@ -2,7 +2,7 @@
 
 use nova_daemon::follow::EVERY;
 use nova_supervisor::control::file::FileSource;
-use nova_supervisor::state::endpoint::Stage;
+use nova_supervisor::endpoint::Stage;
 
 use crate::control_support::{Node, until};
 

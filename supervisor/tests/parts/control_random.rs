@@ -8,8 +8,8 @@ use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::ids::PodUid;
 use nova_supervisor::control::{Key, Phase, Row, Timing, Update, convert};
+use nova_supervisor::endpoint::Stage;
 use nova_supervisor::reason::Reason;
-use nova_supervisor::state::endpoint::Stage;
 use proptest::prelude::*;
 
 use crate::control_support::{Node, endpoint, fast, port, until};

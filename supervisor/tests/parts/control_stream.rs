@@ -7,8 +7,8 @@ use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::{self, Key, Update, convert};
+use nova_supervisor::endpoint::Stage;
 use nova_supervisor::reason::Reason;
-use nova_supervisor::state::endpoint::Stage;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 

@@ -14,16 +14,16 @@ use nova_policy::workloads::Port;
 use nova_proto::ids::WorkloadId;
 use nova_supervisor::control::client::{Client, Introduction};
 use nova_supervisor::control::{Control, DataPlane, PolicyView, RouteOwner, Services, Timing};
-use nova_supervisor::guestlink::Unwell;
+use nova_supervisor::endpoint::table::EndpointTable;
+use nova_supervisor::endpoint::{Endpoint, EndpointSpec, Stage};
 use nova_supervisor::identity::{
     DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles,
 };
+use nova_supervisor::net::guest::Unwell;
 use nova_supervisor::net::pair::Pair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
-use nova_supervisor::state::endpoint::{Endpoint, EndpointSpec, Stage};
-use nova_supervisor::state::table::EndpointTable;
 use tokio::sync::watch;
 
 /// What happened, in order.

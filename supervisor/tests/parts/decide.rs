@@ -9,9 +9,9 @@ use nova_harness::endpoint::spec;
 use nova_harness::until;
 use nova_policy::input::{Direction, Input};
 use nova_supervisor::audit::{AuditSink, Kind, Record};
-use nova_supervisor::bundles::Outcome;
+use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::config::{AuditConfig, Mode, NodeConfig};
-use nova_supervisor::decide::{Decider, Permit};
+use nova_supervisor::policy::bundles::Outcome;
 use nova_supervisor::reason::Reason;
 
 /// Decides with what is active on `node`, and writes into the log `file`.

@@ -9,9 +9,9 @@ use nova_policy::host::Host;
 use nova_policy::input::{Direction, Input};
 use nova_policy::path::CanonicalPath;
 use nova_supervisor::audit::{Kind, Record};
-use nova_supervisor::bundles::Outcome;
+use nova_supervisor::endpoint::EndpointSpec;
+use nova_supervisor::policy::bundles::Outcome;
 use nova_supervisor::reason::Reason;
-use nova_supervisor::state::endpoint::EndpointSpec;
 use serde_json::{Value, json};
 
 use crate::decide::decider;

@@ -9,8 +9,8 @@ use nova_harness::tokens::{ISSUER, Key, SERVICE_A, compact, now, service_a, sign
 use nova_policy::input::Token;
 use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;
-use nova_supervisor::net::guard::AddressGuard;
-use nova_supervisor::tokens::{Fault, Issuers, Timing};
+use nova_supervisor::jwt::{Fault, Issuers, Timing};
+use nova_supervisor::net::ssrf_guard::AddressGuard;
 use serde_json::{Value, json};
 
 /// An issuer whose one key is in a file, pinned to what that key signs with.
@@ -361,7 +361,7 @@ fn fuzz_smoke_a_token_with_any_byte_changed_is_refused() {
                 continue;
             }
             changed[at] = byte;
-            let _ = nova_supervisor::tokens::Peeked::parse(&changed);
+            let _ = nova_supervisor::jwt::Peeked::parse(&changed);
             if let Ok(text) = std::str::from_utf8(&changed) {
                 assert!(stand.verify(text).is_err(), "byte {at} as {byte}");
             }
@@ -372,8 +372,8 @@ fn fuzz_smoke_a_token_with_any_byte_changed_is_refused() {
         for byte in [b'"', b'{', b']', b'0', 0, 0xff] {
             let mut changed = set.clone();
             changed[at] = byte;
-            let _ = nova_supervisor::tokens::KeySet::parse("fuzz", &changed);
-            let _ = nova_supervisor::tokens::KeySet::parse("fuzz", &changed[..at]);
+            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &changed);
+            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &changed[..at]);
         }
     }
 }

@@ -7,6 +7,7 @@ mod world;
 use nova_harness::until;
 use nova_proto::syscalls::{Answer, File, Start};
 use serde_json::Value;
+
 use world::{A, B, EXECVE, GETPID, MOUNT, SOCKET, SYSLOG, Setting, World, text};
 
 const EPERM: u16 = 1;

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use nova_daemon::guest::{GuestSocket, GuestStream, HelloFailure, VsockListener, receive};
 use nova_daemon::unix::UnixStream;
 use nova_proto::hello::{Hello, Kind};
-use nova_supervisor::state::table::EndpointTable;
+use nova_supervisor::endpoint::table::EndpointTable;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each check is one line of JSON on the console, `{"check":..,"ok":..,"detail":..,"ms":..}`, and a last line counts them.
-//! `tests/tests/vsock.rs` boots the machine and reads them.
+//! `tests/tests/vsock/mod.rs` boots the machine and reads them.
 
 mod app;
 mod arrivals;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Context;
 use nova_policy::workloads::{Backend, Guest, HealthPlan, Limits, State, Workload};
 use nova_proto::ids::{BootToken, PodUid, SpiffeId, TenantId, WorkloadId};
-use nova_supervisor::guestlink::LinkPorts;
-use nova_supervisor::state::endpoint::{Endpoint, EndpointSpec};
-use nova_supervisor::state::table::EndpointTable;
+use nova_supervisor::endpoint::table::EndpointTable;
+use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
+use nova_supervisor::net::guest::LinkPorts;
 
 /// Where the supervisor listens.
 pub(super) const HOST_PORT: u32 = 15001;

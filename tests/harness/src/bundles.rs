@@ -10,9 +10,9 @@ use nova_policy::data::NodeData;
 use nova_policy::engine::Evaluator;
 use nova_policy::input::Input;
 use nova_policy::publish::{self, Publish};
-use nova_supervisor::bundles::{BundleFeed, StoreError, Timing};
 use nova_supervisor::config::{BundleSource, PolicyConfig};
-use nova_supervisor::state::policy::PolicyCell;
+use nova_supervisor::policy::active::PolicyCell;
+use nova_supervisor::policy::bundles::{BundleFeed, StoreError, Timing};
 
 pub const NODE: &str = "node-1";
 pub const KEY_ID: &str = "release";

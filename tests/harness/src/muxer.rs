@@ -12,9 +12,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::A;
 use crate::relay::Relay;
-use crate::rows;
+use crate::{A, rows};
 
 /// Takes the place of the guest of pod A in the node's folder.
 pub fn stand_in(dir: &Path) {

@@ -14,31 +14,25 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::agent::Agent;
-use crate::apart;
-use crate::capability;
 use crate::children::{Children, Records};
 use crate::cli::{GuestKind, RouteMode, RunOptions};
-use crate::controller;
 use crate::dedicated::{self, Instance, Sources};
 use crate::delivery::Delivery;
 use crate::flows::Flows;
-use crate::folders;
 use crate::guest::config::LinkPorts;
 use crate::guest::{Guests, Microvm, MicrovmOptions, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::image::ImageSpec;
 use crate::ipam::Ipam;
 use crate::load::{load, tell_mistakes};
-use crate::operator;
 use crate::placement::Placement;
 use crate::pods::{self, Node, Wanted};
 use crate::routes::Routes;
-use crate::server;
-use crate::sockets;
 use crate::supervisors::{self, Own, Start, SupervisorRecord, Supervisors};
 use crate::syscalls::Syscalls;
 use crate::table::Table;
 use crate::watch::FileWatch;
+use crate::{apart, capability, controller, folders, operator, server, sockets};
 
 /// What is written down of supervisors, and what an agent before us wrote.
 type LeftSupervisors = (Records<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);

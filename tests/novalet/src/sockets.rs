@@ -1,10 +1,9 @@
 //! Unix sockets that only the right people can reach: a private folder, a mode, and a check of who is calling.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::task::JoinSet;

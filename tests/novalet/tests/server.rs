@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use nova_novalet::{server, sockets, table::Table};
+use nova_novalet::table::Table;
+use nova_novalet::{server, sockets};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::{Applied, Endpoint, Hello, Phase};

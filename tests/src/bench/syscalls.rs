@@ -14,9 +14,8 @@ use crate::lab::files::X;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Side};
 use crate::lab::node::{Node, Setup};
-use crate::lab::recorded;
 use crate::lab::stage::{GuestKind, Stage};
-use crate::lab::web;
+use crate::lab::{recorded, web};
 
 const ABOUT: &str = "One app, the HTTP server of Python, in two microVMs: under the profile that was recorded of it, and without control. \
 It takes the time of each thing itself.\n\n\

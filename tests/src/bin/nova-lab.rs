@@ -3,8 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_tests::programs;
-use nova_tests::{bench, chaos, demo, lab, node_vm, ovs, upgrade};
+use nova_tests::{bench, chaos, demo, lab, node_vm, ovs, programs, upgrade};
 
 #[derive(Parser)]
 #[command(about = "The parts that the node lab is played with", version)]

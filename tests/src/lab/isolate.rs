@@ -175,8 +175,9 @@ pub fn how_to_enter(guest: GuestKind) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::SystemTime;
+
+    use super::*;
 
     #[test]
     fn the_next_run_removes_what_a_killed_one_left_and_nothing_else() {

@@ -24,8 +24,7 @@ use super::svids::SvidFiles;
 use super::syscalls::Syscalls;
 use super::world::{STRIPE_HOST, World};
 use super::{wait_for, web};
-use crate::programs::client;
-use crate::programs::talk;
+use crate::programs::{client, talk};
 
 /// The supervisor's user where there is more than one user.
 const SUPERVISOR_UID: u32 = 64_000;

@@ -5,7 +5,7 @@
 //!                       \--> QEMU: x, QEMU: service-a
 //! ```
 //!
-//! `tests/tests/node_vm.rs` boots the machine, whose first process ends in `nova-lab node-vm`. That starts the node, plays the checks in
+//! `tests/tests/node_vm/mod.rs` boots the machine, whose first process ends in `nova-lab node-vm`. That starts the node, plays the checks in
 //! their order, and prints each as a line of JSON.
 
 mod checks;

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use super::link::{Listener, Place};
-use super::{block_on, http, records::Records};
+use super::records::Records;
+use super::{block_on, http};
 
 /// Arguments of `nova-lab app`.
 #[derive(clap::Args)]

@@ -12,7 +12,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-use super::{block_on, records::Records};
+use super::block_on;
+use super::records::Records;
 
 const TTL: u32 = 5;
 

@@ -8,7 +8,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{block_on, records::Records};
+use super::block_on;
+use super::records::Records;
 
 /// What the server says before it has read anything.
 pub const GREETING: &str = "the server speaks first\n";

@@ -1,5 +1,6 @@
 //! The seccomp part of a profile for container runtimes. Nobody there refuses what [`never`] lists, so the file has to.
 
+use nova_daemon::report::Mistake;
 use nova_proto::syscalls::never::{self, GUARDS, When};
 use serde_json::{Value as Json, json};
 
@@ -7,7 +8,6 @@ use crate::profile::arch::Arch;
 use crate::profile::error::ProfileError;
 use crate::profile::seccomp::{Condition, Operator, REGISTERS, Seccomp};
 use crate::profile::{Profile, tables};
-use crate::report::Mistake;
 
 /// The seccomp part for `linux.seccomp` of a container, and for `docker run --security-opt seccomp=FILE`.
 ///

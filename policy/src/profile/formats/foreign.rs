@@ -1,5 +1,6 @@
 //! Profiles of others as they are written: every member that changes what is allowed, and no other.
 
+use nova_daemon::report::Report;
 use serde::Deserialize;
 use serde_json::Value as Json;
 
@@ -7,7 +8,6 @@ use crate::bundle::canonical::Json as Strict;
 use crate::profile::arch::Arch;
 use crate::profile::error::ProfileError;
 use crate::profile::seccomp::{Condition, Operator, REGISTERS};
-use crate::report::Report;
 use crate::yaml::{self, Node, Value};
 
 /// What Docker calls our architectures.

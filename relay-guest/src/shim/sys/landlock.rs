@@ -1,8 +1,7 @@
 //! Landlock, as far as the right to execute files goes.
 
-use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::ptr;
+use std::{io, ptr};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_int, c_long};

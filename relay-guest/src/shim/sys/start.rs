@@ -10,10 +10,9 @@
 
 use std::ffi::{CString, c_char, c_ushort};
 use std::hint::spin_loop;
-use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::{io, ptr};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_long, c_ulong, sock_filter, sock_fprog};

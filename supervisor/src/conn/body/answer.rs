@@ -11,7 +11,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::task::JoinHandle;
 
 use super::{BodyError, announced_length};
-use crate::gate::OpenedStreams;
+use crate::protocol::framing::OpenedStreams;
 
 /// How long the body of a request may go on when its answer is over: a server that reads none of it would keep it for ever.
 const REST_TIME: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io;
 
-use crate::gate::Refusal;
+use crate::protocol::framing::Refusal;
 
 /// Why a body broke off. Its source has the HTTP/2 code, if any, that the other connection's stream is reset with.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 
 use super::BodyError;
-use crate::gate::deadline::Deadline;
+use crate::protocol::framing::deadline::Deadline;
 
 /// How long the other side may keep silent before it gets the body all the same (RFC 9110, section 10.1.1 leaves the time open).
 const SILENCE: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ use crate::audit::Sent;
 use crate::conn::interim::Interims;
 use crate::conn::paced::{BodyRules, PacedBody};
 use crate::credentials::{Said, Search, Secret};
-use crate::gate::{Inserts, Limits, check_trailers};
-use crate::headers::strip_trailers;
+use crate::protocol::framing::{Inserts, Limits, check_trailers};
+use crate::protocol::headers::strip_trailers;
 use crate::reason::Reason;
 
 /// The exchange that a connection is busy with, shared between the connection and its bodies.

@@ -18,8 +18,8 @@ use super::expect::{GoAhead, WaitForGoAhead};
 use super::{BodyError, Rest, announced_length};
 use crate::conn::paced::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
-use crate::gate::{Limits, Refusal, check_trailers};
-use crate::headers::strip_trailers;
+use crate::protocol::framing::{Limits, Refusal, check_trailers};
+use crate::protocol::headers::strip_trailers;
 
 /// How much of a request body has passed, shared with the code that waits for the answer.
 #[derive(Default)]

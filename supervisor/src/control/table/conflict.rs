@@ -4,7 +4,7 @@ use nova_policy::workloads::Backend;
 
 use crate::control::order::Key;
 use crate::control::why::Why;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// What `order` asks for although another pod's `owner` has it. Hybrid sockets cannot clash: paths hold the pod uid.
 pub(super) fn conflict(order: &EndpointSpec, owner: &EndpointSpec) -> Option<(Why, String)> {

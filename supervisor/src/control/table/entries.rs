@@ -9,7 +9,7 @@ use nova_proto::ids::{PodUid, WorkloadId};
 use super::Fate;
 use super::conflict::conflict;
 use crate::control::order::Key;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 #[derive(Debug, Clone)]
 pub(super) struct Entry {

@@ -7,7 +7,7 @@ use nova_proto::ids::PodUid;
 use super::rules::{older_generation, reject};
 use crate::control::order::{Key, Rejection};
 use crate::control::why::Why;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// Pods that are remembered; pod uids do not come back, so this only has to outlast messages in flight.
 const MAX: usize = 10_000;

@@ -6,7 +6,7 @@ use super::entries::Entry;
 use super::{Action, Fate, Verdict};
 use crate::control::order::{Key, Rejection};
 use crate::control::why::{Phase, Why};
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 /// Refuses changes that need a new generation: of identity or address, and of the guest once the endpoint was ready.
 pub(super) fn check_in_place(entry: &Entry, order: &EndpointSpec) -> Result<(), Rejection> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use nova_proto::ids::PodUid;
 
 use crate::control::order::Key;
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 #[derive(Default)]
 pub(super) struct Waiting {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::credentials::Credential;
-use crate::gate::in_a_uri;
+use crate::protocol::framing::in_a_uri;
 
 const KEYS: &str =
     r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"SESSION}"#;

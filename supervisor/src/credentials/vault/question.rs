@@ -8,7 +8,8 @@ use serde::Deserialize;
 
 use crate::config::VaultConfig;
 use crate::credentials::value::{Stored, Value, ValueError};
-use crate::fetch::{self, Answer, Bounds, Service};
+use crate::net::http_client;
+use crate::net::http_client::{Answer, Bounds, Service};
 
 /// The longest value with all that a store may say of it.
 const BOUNDS: Bounds = Bounds { connect: Duration::from_secs(5), answer: Duration::from_secs(5), bytes: 256 * 1024 };
@@ -110,7 +111,7 @@ impl Store {
         }
         self.0.send(request, BOUNDS).await.map_err(|fault| match fault {
             // The store is there: whoever may write one secret must not keep others from theirs.
-            fetch::Fault::TooLarge(_) => Fault::Unusable(ValueError::TooLong),
+            http_client::Fault::TooLarge(_) => Fault::Unusable(ValueError::TooLong),
             fault => away(fault.to_string()),
         })
     }

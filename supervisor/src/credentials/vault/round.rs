@@ -12,8 +12,8 @@ use super::question::{Fault, Store};
 use super::session::Session;
 use super::{Key, Known, State, Vault};
 use crate::credentials::{Credential, Value};
+use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
-use crate::state::table::EndpointTable;
 
 /// Questions that are on their way at a time: a far store answers a full node within a second or two.
 const AT_ONCE: usize = 16;

@@ -9,7 +9,7 @@ use http::{HeaderMap, Request, StatusCode, Version};
 use nova_daemon::guest::GuestStream;
 use nova_proto::health;
 
-use crate::gate::Limits;
+use crate::protocol::framing::Limits;
 use crate::reason::Reason;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";

@@ -6,8 +6,8 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 use crate::conn::body::Inbound;
 use crate::dial::{Needs, Pools, Speaks};
-use crate::state::quota::Quota;
-use crate::state::table::tests::endpoint;
+use crate::endpoint::quota::Quota;
+use crate::endpoint::table::tests::endpoint;
 
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];

@@ -19,9 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
-use nova_daemon::causes;
-use nova_daemon::follow;
 use nova_daemon::part::Part;
+use nova_daemon::{causes, follow};
 use nova_policy::data::EgressTarget;
 use nova_policy::host::Host;
 use rustls::ClientConfig;
@@ -29,9 +28,9 @@ use rustls::ClientConfig;
 use super::resolve::Sources;
 use super::{DialFailure, Dialer};
 use crate::config::{Direct, EgressConfig, ProxyConfig, ProxyUrl};
+use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::reason::Reason;
-use crate::state::endpoint::Endpoint;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, Versions, client_config_for_external};
 
 pub(super) use self::connect::through;

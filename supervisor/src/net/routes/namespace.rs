@@ -1,7 +1,6 @@
 //! Checks of the network namespace that keep a supervisor from taking over a machine's own network.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use super::RouteError;
 

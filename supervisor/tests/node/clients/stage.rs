@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use nova_harness::muxer;
-use nova_harness::{Node, Plan};
+use nova_harness::{Node, Plan, muxer};
 use nova_supervisor::identity::DevCa;
 use serde_json::json;
 

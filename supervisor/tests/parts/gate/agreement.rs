@@ -1,7 +1,7 @@
 //! The gate and hyper call the same bytes a message.
 
 use bytes::Bytes;
-use nova_supervisor::gate::{Asked, Event, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{Asked, Event, Gate, Limits, Refusal};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;

@@ -1,7 +1,7 @@
 //! The same care with answers.
 
 use http::Method;
-use nova_supervisor::gate::{Asked, Gate, Limits, Progress, Refusal};
+use nova_supervisor::protocol::framing::{Asked, Gate, Limits, Progress, Refusal};
 
 use super::raw::{answers, run};
 

@@ -1,7 +1,7 @@
 //! Neither the cut of the input nor its mutation changes what the gate and httparse call a message.
 
 use http::Method;
-use nova_supervisor::gate::{Event, Gate, Limits, in_a_uri};
+use nova_supervisor::protocol::framing::{Event, Gate, Limits, in_a_uri};
 use proptest::prelude::*;
 
 use super::raw::{CHUNKED, answers, requests, run};

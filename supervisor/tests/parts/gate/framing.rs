@@ -1,6 +1,6 @@
 //! Lengths, chunks and bytes of heads: items 42 to 51 of the check list of request smuggling.
 
-use nova_supervisor::gate::Refusal;
+use nova_supervisor::protocol::framing::Refusal;
 
 use super::raw::{CHUNKED, accepted, refused, refused_in_body, requests};
 

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::TokioIo;
-use nova_supervisor::gate::io::GatedIo;
-use nova_supervisor::gate::{GateHandle, Limits, Refusal};
+use nova_supervisor::protocol::framing::io::GatedIo;
+use nova_supervisor::protocol::framing::{GateHandle, Limits, Refusal};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::timeout;
 

@@ -10,8 +10,8 @@ use http::{Method, Response};
 use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use nova_supervisor::gate::io::GatedIo;
-use nova_supervisor::gate::{GateHandle, Limits, Refusal};
+use nova_supervisor::protocol::framing::io::GatedIo;
+use nova_supervisor::protocol::framing::{GateHandle, Limits, Refusal};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::time::timeout;
 

@@ -1,7 +1,7 @@
 //! The gate on raw bytes: what it releases, and why it stops.
 
 use http::Method;
-use nova_supervisor::gate::{Gate, Limits, Progress, Refusal};
+use nova_supervisor::protocol::framing::{Gate, Limits, Progress, Refusal};
 
 /// Everything that a gate releases of `input`, and the refusal, when it comes in pieces of `cut` bytes.
 pub(crate) fn run(mut gate: Gate, input: &[u8], cut: usize) -> (Vec<u8>, usize, usize, Option<Refusal>) {

@@ -1,6 +1,6 @@
 //! Requests as wholes, and what follows them: items 52 to 59 of the check list of request smuggling.
 
-use nova_supervisor::gate::{Asked, Event, Exchange, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{Asked, Event, Exchange, Gate, Limits, Refusal};
 
 use super::raw::{accepted, refused, requests};
 

@@ -1,6 +1,6 @@
 //! Request identity: items 31 to 39 of the check list of request smuggling.
 
-use nova_supervisor::gate::{Gate, Limits, Progress, Refusal};
+use nova_supervisor::protocol::framing::{Gate, Limits, Progress, Refusal};
 
 use super::raw::{accepted, refused, requests};
 

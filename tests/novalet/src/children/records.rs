@@ -1,12 +1,11 @@
 //! Small files of JSON, one for each thing that outlives the agent. Each is replaced in one step, and only we may read it.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::{fmt, fs};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

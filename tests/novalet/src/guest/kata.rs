@@ -9,12 +9,10 @@
 //! <muxer's socket>_<port>       -->  <guest root>/<pod>/v.sock_<port>       supervisors listen
 //! ```
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs, io};
 
 use anyhow::Context;
 use clap::Args;

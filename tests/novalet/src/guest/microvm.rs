@@ -6,10 +6,9 @@
 //! --vsock kernel   supervisor == AF_VSOCK, the guest's CID ==> kernel == /dev/vhost-vsock ==> QEMU
 //! ```
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::config::{GuestPlace, Link};
 use super::gate::SocketGate;

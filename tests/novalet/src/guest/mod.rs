@@ -7,10 +7,9 @@ mod kata;
 mod microvm;
 mod process;
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use nova_kata::shim::Place;
 

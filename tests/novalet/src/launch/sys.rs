@@ -1,8 +1,7 @@
 //! The one thing that the launcher asks of the kernel and no crate has.
 #![allow(unsafe_code, reason = "a filter of system calls has no safe wrapper; see the block")]
 
-use std::io;
-use std::ptr;
+use std::{io, ptr};
 
 use nix::errno::Errno;
 use nix::libc::{self, c_ulong, c_ushort, sock_filter, sock_fprog};

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{Action, Key, Table, Update, conflict, order, proto};
 use crate::control::why::{Phase, Why};
-use crate::state::endpoint::EndpointSpec;
+use crate::endpoint::EndpointSpec;
 
 const PODS: [&str; 4] = ["a", "b", "c", "d"];
 const STATES: [proto::State; 3] = [proto::State::Pending, proto::State::Ready, proto::State::Draining];

@@ -1,0 +1,16 @@
+//! What the node knows: its endpoints and its policy. Written by the control service, read by every worker.
+
+pub(crate) mod arrival;
+pub mod budget;
+pub mod circuit_breaker;
+pub(crate) mod echoes;
+pub mod eviction;
+pub(crate) mod fair_queue;
+pub mod flow;
+pub(crate) mod handshakes;
+pub mod links;
+pub mod memory;
+pub mod names;
+pub mod silence;
+
+pub use self::fair_queue::Source;

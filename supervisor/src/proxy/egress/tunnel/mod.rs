@@ -1,0 +1,96 @@
+//! A tunnel to one destination, however it was asked for: CONNECT, SOCKS5 or a fixed dependency.
+//!
+//! ```text
+//! open   decide(opaque) -> granted: dial                                                        -> Opaque
+//!                      \-> only rules with an `http` block: decide(connect), nothing is dialled -> Inspected
+//! carry  Opaque:    `opaque`     the first bytes are checked, then all are copied under the one permit
+//!        Inspected: `inspected`  the app's TLS is answered or refused, then `http` serves the requests inside, each decided
+//! ```
+
+mod begin;
+mod farewell;
+mod inspected;
+mod opaque;
+
+use nova_policy::data::EgressTarget;
+use nova_policy::host::Host;
+use nova_policy::input::Input;
+
+pub(super) use self::inspected::is_intercepted;
+use super::Guest;
+use crate::audit::Record;
+use crate::authz::Permit;
+use crate::net::stream::{Prefixed, Stream};
+use crate::reason::Reason;
+
+/// What a tunnel turned out to be.
+pub(super) enum Opened {
+    /// A rule without an `http` block: bytes are copied.
+    Opaque { permit: Permit, upstream: Stream },
+    /// Only rules with an `http` block: requests are decided one by one, nothing is dialled yet.
+    Inspected { host: Host, port: u16, to_workload: bool, intercept: bool },
+}
+
+/// Where the requests inside a tunnel go.
+pub(super) struct Inside {
+    /// Host of the tunnel.
+    pub(super) host: Host,
+    /// Port of the tunnel.
+    pub(super) port: u16,
+}
+
+/// Decides and, for an opaque tunnel, dials.
+pub(super) async fn open(guest: &Guest, host: &Host, port: u16, record: &mut Record) -> Result<Opened, Reason> {
+    record.dest(host.as_str(), port);
+    let decider = &guest.egress.decider;
+    let pair = Input::egress_connect(guest.spec.workload.id.as_str(), host, port);
+    let permit = match decider.decide(pair.opaque(), record) {
+        Ok(permit) => permit,
+        Err(Reason::NeedsOpaqueGrant) => {
+            // Opens nothing by itself: each request inside is decided before anything is dialled.
+            let may_talk = decider.decide(pair, record)?;
+            let targets = may_talk.policy().egress_targets(guest.spec.workload.id.as_str(), host, port);
+            let (mut to_workload, mut intercept) = (false, false);
+            for (_, target) in targets {
+                to_workload |= matches!(target, EgressTarget::Workload { .. });
+                intercept |= target.intercepts();
+            }
+            return Ok(Opened::Inspected { host: host.clone(), port, to_workload, intercept });
+        }
+        Err(reason) => return Err(reason),
+    };
+    guest.serves();
+    let upstream = guest.egress.dialer.upstream(&permit, &guest.endpoint, record).await;
+    let upstream = upstream.inspect_err(|reason| record.fail(*reason))?;
+    Ok(Opened::Opaque { permit, upstream })
+}
+
+/// As [`open`], for a name that is not checked yet.
+pub(super) async fn open_named(guest: &Guest, name: &str, port: u16, record: &mut Record) -> Result<Opened, Reason> {
+    let Ok(host) = Host::parse(name) else {
+        record.deny(Reason::BadDestination);
+        return Err(Reason::BadDestination);
+    };
+    open(guest, &host, port, record).await
+}
+
+/// Carries an opaque tunnel to its end. For an inspected tunnel, returns the app's side with at least one byte of
+/// plaintext. `None`: the tunnel is over, and `record` says why.
+pub(super) async fn carry(
+    guest: &Guest,
+    opened: Opened,
+    caller: Prefixed,
+    mut record: Record,
+) -> Option<(Prefixed, Inside)> {
+    match opened {
+        Opened::Opaque { permit, upstream } => {
+            opaque::carry(guest, permit, upstream, caller, record).await;
+            None
+        }
+        Opened::Inspected { host, port, to_workload, intercept } => {
+            let inside = Inside { host, port };
+            let caller = inspected::plaintext(guest, caller, &inside, to_workload, intercept, &mut record).await?;
+            Some((caller, inside))
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Tells the app where a call comes from: the caller's address, behind what a trusted proxy says of its own callers.
+
+use std::net::IpAddr;
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use nova_policy::workloads::{ProxyPeer, TrustedProxy};
+
+use crate::conn::Caller;
+use crate::protocol::headers::XFF;
+
+const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// What the app is told about the origin of one connection's requests.
+pub(super) struct Origin {
+    /// The address of the connection.
+    address: HeaderValue,
+    /// The same as an element of `Forwarded` (RFC 7239).
+    element: HeaderValue,
+    /// Whether the caller speaks TLS, as apps that build links or redirect must know.
+    scheme: HeaderValue,
+    /// Headers that the caller may set, because the port trusts it.
+    vouched: Vec<HeaderName>,
+}
+
+impl Origin {
+    /// The origin of a caller on a port that trusts `proxies`.
+    pub(super) fn of(who: &Caller, is_tls: bool, proxies: &[TrustedProxy]) -> Self {
+        let ip = who.addr.map(|addr| addr.ip().to_canonical());
+        let identity = who.identity.as_ref().filter(|peer| peer.ca.is_none()).and_then(|peer| peer.spiffe_id.as_ref());
+        let is_this = |proxy: &&TrustedProxy| match &proxy.from {
+            ProxyPeer::Range(range) => ip.is_some_and(|ip| range.contains(&ip)),
+            ProxyPeer::Identity(id) => identity == Some(id),
+        };
+        let named = proxies.iter().filter(is_this).flat_map(|proxy| &proxy.headers);
+        let vouched = named.filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok()).collect();
+        let value = |text: String| HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static("unknown"));
+        let element = match ip {
+            Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
+            Some(IpAddr::V4(ip)) => format!("for={ip}"),
+            None => "for=unknown".to_owned(),
+        };
+        let scheme = HeaderValue::from_static(if is_tls { "https" } else { "http" });
+        Self {
+            address: value(ip.map(|ip| ip.to_string()).unwrap_or_default()),
+            element: value(element),
+            scheme,
+            vouched,
+        }
+    }
+
+    /// Headers that the caller may set.
+    pub(super) fn vouched(&self) -> &[HeaderName] {
+        &self.vouched
+    }
+
+    /// Adds the caller's address, behind what a trusted proxy has said. Call it after the headers were cleaned.
+    pub(super) fn say(&self, headers: &mut HeaderMap) {
+        add(headers, &XFF, &self.address);
+        // What a trusted proxy says here is about its own caller, so it stays.
+        headers.entry(PROTO).or_insert_with(|| self.scheme.clone());
+        if headers.contains_key(header::FORWARDED) {
+            add(headers, &header::FORWARDED, &self.element);
+        }
+    }
+}
+
+/// Puts `last` at the end of a list that may stand in several fields, and leaves one.
+fn add(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue) {
+    let mut said = headers.get_all(name).iter().filter(|value| !value.is_empty()).peekable();
+    if said.peek().is_none() {
+        headers.insert(name, last.clone());
+        return;
+    }
+    let mut all = Vec::new();
+    for value in said {
+        all.extend_from_slice(value.as_bytes());
+        all.extend_from_slice(b", ");
+    }
+    all.extend_from_slice(last.as_bytes());
+    // Parts of valid values make a valid value.
+    headers.insert(name, HeaderValue::from_bytes(&all).unwrap_or(last.clone()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::headers::strip_request_headers_but;
+
+    fn told(from: &str, fields: &[(&'static str, &'static str)]) -> Vec<String> {
+        let proxies = [
+            TrustedProxy::new("10.0.8.0/24", []).expect("a range"),
+            TrustedProxy::new("2001:db8::/32", ["forwarded", "x-forwarded-for", "x-real-ip"]).expect("a range"),
+        ];
+        let addr = Some(std::net::SocketAddr::new(from.parse().expect("an address"), 1));
+        let origin = Origin::of(&Caller { identity: None, addr }, false, &proxies);
+        let mut headers = HeaderMap::new();
+        for (name, value) in fields {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        strip_request_headers_but(&mut headers, origin.vouched());
+        origin.say(&mut headers);
+        let mut told: Vec<_> =
+            headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().expect("text"))).collect();
+        told.sort();
+        told
+    }
+
+    const SAID: [(&str, &str); 6] = [
+        ("x-forwarded-for", "203.0.113.9"),
+        ("x-forwarded-for", "198.51.100.2, 198.51.100.3"),
+        ("x_forwarded_for", "1.1.1.1"),
+        ("x-forwarded-proto", "https"),
+        ("x-real-ip", "203.0.113.9"),
+        ("forwarded", "for=203.0.113.9"),
+    ];
+
+    #[test]
+    fn only_a_trusted_proxy_says_for_whom_it_calls_and_its_own_address_comes_last() {
+        assert_eq!(told("10.0.9.1", &SAID), ["x-forwarded-for: 10.0.9.1", "x-forwarded-proto: http"]);
+        let list = "x-forwarded-for: 203.0.113.9, 198.51.100.2, 198.51.100.3";
+        assert_eq!(told("10.0.8.1", &SAID), [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]);
+        let passed_on = [("connection", "close, X-Forwarded-For"), ("x-forwarded-for", "203.0.113.9")];
+        assert_eq!(
+            told("10.0.8.1", &passed_on),
+            ["x-forwarded-for: 203.0.113.9, 10.0.8.1", "x-forwarded-proto: http"],
+            "whoever calls the proxy cannot have it taken away"
+        );
+        assert_eq!(told("::ffff:10.0.8.1", &[]), ["x-forwarded-for: 10.0.8.1", "x-forwarded-proto: http"]);
+        assert_eq!(
+            told("2001:db8::1", &SAID),
+            [
+                "forwarded: for=203.0.113.9, for=\"[2001:db8::1]\"".to_owned(),
+                format!("{list}, 2001:db8::1"),
+                "x-forwarded-proto: http".to_owned(),
+                "x-real-ip: 203.0.113.9".to_owned()
+            ]
+        );
+    }
+}

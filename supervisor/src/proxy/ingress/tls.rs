@@ -1,0 +1,262 @@
+//! Terminates TLS: on `mtls` ports with the workload's SVID, on `tls` ports with that or with the certificate they name.
+//!
+//! ```text
+//! accepted --> silent: no whole ClientHello yet, first to go --> in line --> handshake: holds a place while it goes on
+//!               10 s                                              30 s        10 s, after a pause of the client without the place
+//! ```
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use nova_policy::workloads::{Port, Protocol};
+use rustls::ServerConfig;
+use rustls::server::{Acceptor, ClientHello};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+
+use crate::audit::Record;
+use crate::endpoint::Endpoint;
+use crate::net::stream::Stream;
+use crate::reason::Reason;
+use crate::tls::{
+    ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, Certificates, Clients, HandshakeFailure, PeerIdentity, PeerVerifier,
+    SvidCell, Versions, peer_identity, port_config, quickack,
+};
+
+/// A caller that has not sent a whole ClientHello by then is gone.
+const HELLO_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a ClientHello may wait for its turn.
+const LONGEST_WAIT: Duration = Duration::from_secs(30);
+/// From its turn to the end of the handshake.
+const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+/// A client that takes longer for the handshake gives its place to others, and goes on.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The place of a silent caller was needed for another one.
+const SILENT: &str = "silent";
+/// The ClientHello waited too long for its turn.
+const HANDSHAKES: &str = "handshakes";
+
+/// Why there is no TLS.
+enum Refused {
+    Failed(HandshakeFailure),
+    /// Which limit is reached.
+    Limit(&'static str),
+}
+
+impl From<HandshakeFailure> for Refused {
+    fn from(failure: HandshakeFailure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<io::Error> for Refused {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(HandshakeFailure::from_io(&error))
+    }
+}
+
+/// What a configuration depends on: the endpoint by its address, and what the port says.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct ConfigKey {
+    endpoint: usize,
+    certificate: Option<String>,
+    mutual: bool,
+    versions: Versions,
+    http: bool,
+}
+
+/// A configuration, and the endpoint that it was made for.
+type EndpointConfig = (Weak<Endpoint>, Arc<ServerConfig>);
+
+/// Server configurations of one thread, made once per endpoint and kind of port.
+pub(super) struct Terminator {
+    verifier: Arc<PeerVerifier>,
+    certificates: Arc<Certificates>,
+    configs: RefCell<HashMap<ConfigKey, EndpointConfig>>,
+}
+
+impl Terminator {
+    pub(super) fn new(verifier: Arc<PeerVerifier>, certificates: Arc<Certificates>) -> Self {
+        Self { verifier, certificates, configs: RefCell::default() }
+    }
+
+    /// Does the handshake; gives the caller's identity if the port wants a certificate. `None`: refused, as recorded.
+    pub(super) async fn accept(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        port: &Port,
+        tcp: TcpStream,
+        from: SocketAddr,
+        record: &mut Record,
+    ) -> Option<(Stream, Option<PeerIdentity>)> {
+        let config = match self.config(endpoint, port) {
+            Ok(config) => config,
+            Err(error) => {
+                tracing::error!(%error, "no TLS configuration for an endpoint");
+                record.deny(Reason::HandshakeFailed);
+                return None;
+            }
+        };
+        // Boxed so that the state of the handshake is not part of the connection's future for the rest of its life.
+        match Box::pin(self.handshake(endpoint, config, port.mode.terms().client_certificate, tcp, from.ip())).await {
+            Ok(done) => Some(done),
+            Err(Refused::Failed(failure)) => {
+                record.deny(failure.reason());
+                record.detail(failure.as_str());
+                None
+            }
+            Err(Refused::Limit(which)) => {
+                record.deny(Reason::LimitConnections);
+                record.detail(which);
+                None
+            }
+        }
+    }
+
+    async fn handshake(
+        &self,
+        endpoint: &Endpoint,
+        config: Arc<ServerConfig>,
+        mutual: bool,
+        tcp: TcpStream,
+        source: IpAddr,
+    ) -> Result<(Stream, Option<PeerIdentity>), Refused> {
+        let hello = hello(endpoint, tcp, source).await?;
+        let Ok(place) = timeout(LONGEST_WAIT, endpoint.handshake(source)).await else {
+            Stream::Tcp(hello.io).abort().await;
+            return Err(Refused::Limit(HANDSHAKES));
+        };
+        let config = agreeing(config, &hello.client_hello());
+        let mut finishing = hello.into_stream(config);
+        let tls = match timeout(PAUSE, &mut finishing).await {
+            Ok(done) => done?,
+            Err(_) => {
+                drop(place);
+                unless_needed(endpoint, source, HANDSHAKE_DEADLINE - PAUSE, finishing).await?
+            }
+        };
+        // Without it a client that uses Nagle waits 40 ms for our acknowledgement: we send no ticket that would carry it.
+        let _ = quickack(tls.get_ref().0);
+        let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier)).transpose()?;
+        Ok((Stream::TlsServer(Box::new(tls)), identity))
+    }
+
+    fn config(&self, endpoint: &Arc<Endpoint>, port: &Port) -> Result<Arc<ServerConfig>, rustls::Error> {
+        let versions = if port.tls.tls12 { Versions::Tls12Too } else { Versions::Tls13 };
+        let key = ConfigKey {
+            endpoint: Arc::as_ptr(endpoint) as usize,
+            certificate: port.tls.certificate.clone(),
+            mutual: port.mode.terms().client_certificate,
+            versions,
+            http: port.protocol != Protocol::Tcp,
+        };
+        let mut configs = self.configs.borrow_mut();
+        // As long as its weak reference is here, no other endpoint can have this address.
+        if let Some((_, config)) = configs.get(&key) {
+            return Ok(Arc::clone(config));
+        }
+        let alpn: &[&[u8]] = if key.http { &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0] } else { &[] };
+        let clients = if key.mutual { Clients::Verified(Arc::clone(&self.verifier)) } else { Clients::Anonymous };
+        let config = match &key.certificate {
+            None => port_config(Arc::<SvidCell>::clone(&endpoint.svid), clients, versions, alpn)?,
+            Some(name) => {
+                let missing = || rustls::Error::General(format!("[[certificates]] has none named {name:?}"));
+                let cell = Arc::clone(self.certificates.get(name).ok_or_else(missing)?);
+                port_config(cell, clients, versions, alpn)?
+            }
+        };
+        configs.retain(|_, (endpoint, _)| endpoint.strong_count() > 0);
+        configs.insert(key, (endpoint.weak(), Arc::clone(&config)));
+        Ok(config)
+    }
+}
+
+/// Chooses the ALPN on a `tcp` port, whose protocol the supervisor does not speak: the client's first offer, since some
+/// clients give up when none is agreed on. A client that also offers HTTP/1.1 gets that, as from a server without ALPN.
+fn agreeing(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+    let Some(mut offers) = hello.alpn().filter(|_| config.alpn_protocols.is_empty()) else { return config };
+    let Some(first) = offers.next() else { return config };
+    let agreed = if offers.any(|offer| offer == ALPN_HTTP1) { ALPN_HTTP1 } else { first };
+    let mut config = ServerConfig::clone(&config);
+    config.alpn_protocols = vec![agreed.to_vec()];
+    Arc::new(config)
+}
+
+/// Waits for a whole ClientHello.
+async fn hello(endpoint: &Endpoint, tcp: TcpStream, source: IpAddr) -> Result<StartHandshake<TcpStream>, Refused> {
+    let reading = async {
+        // No memory is taken for a caller that sends nothing.
+        tcp.readable().await?;
+        LazyConfigAcceptor::new(Acceptor::default(), tcp).await
+    };
+    unless_needed(endpoint, source, HELLO_DEADLINE, reading).await
+}
+
+/// Waits for a caller until its time is over, or its place is needed for another caller.
+async fn unless_needed<T>(
+    endpoint: &Endpoint,
+    source: IpAddr,
+    deadline: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> Result<T, Refused> {
+    let mut eviction = endpoint.evictable(Some(source));
+    tokio::select! {
+        biased;
+        done = timeout(deadline, step) => match done {
+            Ok(done) => Ok(done?),
+            Err(_) => Err(HandshakeFailure::Timeout.into()),
+        },
+        () = eviction.asked() => Err(Refused::Limit(SILENT)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nova_policy::workloads::{HealthCheck, Mode, PortTarget, PortTls};
+    use nova_proto::ids::PortName;
+
+    use super::*;
+    use crate::endpoint::table::tests::endpoint;
+    use crate::identity::{TrustBundles, TrustDomain};
+    use crate::tls::TrustCell;
+
+    fn port(mode: Mode) -> Port {
+        Port {
+            name: PortName::new("https").expect("a name"),
+            port: 8443,
+            target: PortTarget::Tcp(80),
+            mode,
+            protocol: Protocol::Http,
+            tls: PortTls::default(),
+            health: HealthCheck::default(),
+            proxy_v2: false,
+            trusted_proxies: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn an_endpoint_that_is_gone_leaves_no_configuration_on_any_thread() {
+        let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());
+        let verifier = PeerVerifier::new(Arc::new(TrustCell::from_pointee(trust)));
+        let threads = [(); 2].map(|()| Terminator::new(Arc::clone(&verifier), Arc::default()));
+        let serve = |endpoint: &Arc<Endpoint>| {
+            for (thread, mode) in threads.iter().flat_map(|thread| [(thread, Mode::Mtls), (thread, Mode::Tls)]) {
+                let first = thread.config(endpoint, &port(mode)).expect("a configuration");
+                assert!(Arc::ptr_eq(&first, &thread.config(endpoint, &port(mode)).expect("a configuration")));
+            }
+        };
+        let gone = endpoint("a", "10.0.0.1", 3);
+        serve(&gone);
+        let cell = Arc::downgrade(&gone.svid);
+        drop(gone);
+        serve(&endpoint("b", "10.0.0.2", 4));
+        assert_eq!(cell.strong_count(), 0);
+        assert!(threads.iter().all(|thread| thread.configs.borrow().len() == 2));
+    }
+}

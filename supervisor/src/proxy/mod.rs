@@ -1,0 +1,10 @@
+//! The data plane: accepts connections and proxies them between clients, guests and upstreams.
+//!
+//! [`ingress`] handles connections to a workload and [`egress`] handles connections from one. Both use
+//! [`serve`] to serve requests and [`copy`] to move bytes.
+
+pub mod accept;
+pub mod copy;
+pub mod egress;
+pub mod ingress;
+pub mod serve;
