@@ -7,7 +7,7 @@ here=$(CDPATH= cd -- "$(dirname -- "$0")" && pwd)
 bin=${1:-${CARGO_TARGET_DIR:-$here/../../target}/debug}
 bin=$(CDPATH= cd -- "$bin" && pwd)
 PATH=$bin:$PATH
-for program in nova-supervisor nova-policy nova-relay novalet-ref nova-lab curl openssl; do
+for program in nova-supervisor nova-policy nova-relay nova-agent nova-lab curl openssl; do
     command -v "$program" > /dev/null || { echo "$program is missing: run cargo build --bins, install curl and openssl" >&2; exit 2; }
 done
 
@@ -107,8 +107,8 @@ in_background supervisor nova-supervisor run --config supervisor.toml
 eventually "the operator's socket" nova-supervisor policy --socket admin.sock
 
 # 4. Two guests, each a muxer and a relay; in service-a an app.
-in_background mux-x novalet-ref mux --socket guests/pod-x/v.sock --guest guest-x
-in_background mux-a novalet-ref mux --socket guests/pod-a/v.sock --guest guest-a
+in_background mux-x nova-agent mux --socket guests/pod-x/v.sock --guest guest-x
+in_background mux-a nova-agent mux --socket guests/pod-a/v.sock --guest guest-a
 input=guest-x.json
 in_background relay-x nova-relay
 input=guest-a.json

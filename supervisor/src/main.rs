@@ -12,7 +12,7 @@ use nova_supervisor::app::{AppError, preflight};
 use nova_supervisor::net::routes::{HELPER_COMMAND, run_helper};
 
 #[global_allocator]
-static ALLOCATOR: nova_daemon::sys::Allocator = nova_daemon::sys::Allocator;
+static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
 
 fn main() -> ExitCode {
     if let Some(code) = route_helper() {

@@ -12,8 +12,8 @@ use nix::libc;
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use nova_harness::bundles::{Node, ONLY_A, now};
 use nova_supervisor::policy::bundles::Outcome;
+use nova_testkit::bundles::{Node, ONLY_A, now};
 
 /// One at a time: the children of both tests would hold each other's locks.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -200,7 +200,7 @@ fn announced_thread(child: &mut Child) -> Pid {
 fn child_that_activates_once() {
     let Some(dir) = std::env::var_os("NOVA_TEST_ACTIVATE") else { return };
     let dir = Path::new(&dir);
-    let feed = nova_harness::bundles::feed_in(dir, std::sync::Arc::default());
+    let feed = nova_testkit::bundles::feed_in(dir, std::sync::Arc::default());
     let next = fs::read(dir.join("next.bundle")).expect("a bundle");
     eprintln!("thread {}", nix::unistd::gettid());
     std::io::stdin().read_line(&mut String::new()).expect("told to go");

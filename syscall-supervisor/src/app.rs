@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_daemon::admin;
+use nova_daemon::admin::OperatorSocket;
 use nova_daemon::audit::{self, Lines, Log, Purpose};
 use nova_daemon::causes::on_one_line;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::Sheet;
-use nova_daemon::operator::{self, OperatorSocket};
 use nova_daemon::part::{Part, Parts};
 use nova_daemon::pressure::Pressure;
 use nova_daemon::privileges::{self, CapabilitySet};
@@ -114,7 +115,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), String> 
     let office =
         Office { node: config.node.clone(), parts, guests: Arc::clone(&guests), judge, log: config.audit.file.clone() };
     let answer = move |question| office.answer(question);
-    operator::serve(&socket, answer, ending.wait()).await.map_err(|error| error.to_string())?;
+    admin::serve(&socket, answer, ending.wait()).await.map_err(|error| error.to_string())?;
     guests.close();
     match log.flush(&mut Lines::default()) {
         Some(0) => Ok(()),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use nova_daemon::operator::Ask;
+use nova_daemon::admin::Ask;
 use nova_daemon::terminal::{self, CliError, EXIT_CODES};
 
 use crate::config::Config;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use nova_daemon::{follow, report};
-use nova_policy::workloads::{self, Backend, Guest, Placement};
+use nova_daemon::{file_watch, report};
+use nova_model::{Backend, Guest, Placement};
 use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
@@ -40,9 +40,9 @@ pub(crate) struct Endpoint {
 /// # Errors
 /// When the file cannot be used at all.
 pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<String>), String> {
-    let bytes = follow::read(path, MAX_BYTES).map_err(|error| error.to_string())?;
+    let bytes = file_watch::read(path, MAX_BYTES).map_err(|error| error.to_string())?;
     let name = path.display().to_string();
-    let table = report::text(&name, &bytes).and_then(|text| workloads::parse(&name, text));
+    let table = report::text(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
     let rows = table.map_err(|report| report.to_string())?.endpoints.into_iter();
     let (mut endpoints, mut mistakes) = (Vec::new(), Vec::new());
     // An app without a guest has nobody who would ask about its system calls.

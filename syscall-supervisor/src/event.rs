@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nova_policy::profile::{self, Arch, Program};
+use nova_profile::{Arch, Program};
 use nova_proto::syscalls::{Call, File, Start, truncate_arguments};
 use serde::{Deserialize, Serialize};
 
@@ -157,7 +157,7 @@ pub(crate) fn name(arch: u32, number: u32) -> String {
 
 /// The registers that tell one call of a name from another, as far as they do.
 pub(crate) fn telling(call: &Call) -> Vec<u64> {
-    let telling = profile::telling(&name(call.arch, call.number)).iter();
+    let telling = nova_profile::telling(&name(call.arch, call.number)).iter();
     telling.map(|(index, mask)| call.registers.get(usize::from(*index)).map_or(0, |register| register & mask)).collect()
 }
 
@@ -178,7 +178,7 @@ fn kept(arguments: &[Vec<u8>]) -> Vec<String> {
 
 /// Bytes of a guest as text. What is no plain text is escaped, so that no two of them look the same.
 fn text(bytes: &[u8]) -> String {
-    let is_plain = |text: &&str| text.chars().all(|letter| profile::is_plain(letter) && letter != '\\');
+    let is_plain = |text: &&str| text.chars().all(|letter| nova_profile::is_plain(letter) && letter != '\\');
     let plain = std::str::from_utf8(bytes).ok().filter(is_plain);
     plain.map_or_else(|| bytes.escape_ascii().to_string(), str::to_owned)
 }
@@ -218,7 +218,7 @@ mod tests {
 
     fn again(call: &Call) -> Option<Call> {
         let line = serde_json::to_string(&Event::new("syscall", &ruling()).about(call)).expect("JSON");
-        assert!(line.chars().all(profile::is_plain), "{line:?}");
+        assert!(line.chars().all(nova_profile::is_plain), "{line:?}");
         serde_json::from_str::<Event>(&line).expect("the same").call()
     }
 

@@ -287,7 +287,7 @@ impl Seen {
 
 #[cfg(test)]
 mod tests {
-    use nova_policy::workloads::{Backend, Guest};
+    use nova_model::{Backend, Guest};
     use nova_proto::ids::{BootToken, PodUid, TenantId, WorkloadId};
     use nova_proto::syscalls::Start;
 

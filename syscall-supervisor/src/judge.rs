@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::audit::Log;
-use nova_policy::profile::{self, Arch, Decision, Reason};
+use nova_profile::{Arch, Decision, Reason};
 use nova_proto::syscalls::{Call, Plan};
 
 use crate::endpoints::App;
@@ -16,7 +16,7 @@ use crate::profiles::{Approved, Profiles};
 /// What a call fails with that no profile decides on.
 const EPERM: u16 = 1;
 
-/// Reasons of this program, beside those of [`profile::Reason`].
+/// Reasons of this program, beside those of [`nova_profile::Reason`].
 pub(crate) mod reason {
     /// No approved profile is in force for the image.
     pub(crate) const NO_PROFILE: &str = "no_profile";
@@ -93,7 +93,7 @@ impl Judge {
             return Err(NoPlan { reason: reason::FOREIGN_ARCH, why });
         };
         if self.records {
-            return Ok(profile::plan_for_recording(arch));
+            return Ok(nova_profile::plan_for_recording(arch));
         }
         let approved = self.profile(app).ok_or_else(|| NoPlan { reason: reason::NO_PROFILE, why: missing(app) })?;
         let hold = self.held.patience().unwrap_or_default().as_millis();
@@ -108,7 +108,7 @@ impl Judge {
     /// The same, whatever the log does.
     pub(crate) fn ruling(&self, app: &App, call: &Call) -> Ruling {
         if self.records {
-            return ruling(&profile::decide_while_recording(call), Verdict::Recorded, "".into());
+            return ruling(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
         }
         match self.profile(app) {
             Some(approved) => ruling(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
@@ -119,7 +119,7 @@ impl Judge {
     /// Whether people are asked before a call fails: only about what is missing in the profile, and could stand there.
     pub(crate) fn asks_people(&self, call: &Call, ruling: &Ruling) -> bool {
         let is_missing = [Reason::CallNotListed, Reason::ProgramNotListed].map(Reason::as_str).contains(&ruling.reason);
-        self.held.patience().is_some() && is_missing && profile::could_allow(call)
+        self.held.patience().is_some() && is_missing && nova_profile::could_allow(call)
     }
 
     /// What becomes of such a call, when somebody has said it or nobody has in time.

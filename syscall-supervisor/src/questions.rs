@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_daemon::admin::{Code, Failure};
 use nova_daemon::audit;
-use nova_daemon::operator::{Code, Failure};
 use nova_daemon::part::Parts;
-use nova_policy::profile::OUTAGES;
+use nova_profile::OUTAGES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

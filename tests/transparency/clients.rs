@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_harness::programs::{Ended, PYTHON, go_clients, java_program, run, run_with, script};
+use nova_testkit::programs::{Ended, PYTHON, go_clients, java_program, run, run_with, script};
 use serde_json::{Value, json};
 
 use crate::calls::Call;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use nova_harness::programs::run;
+use nova_testkit::programs::run;
 use serde_json::{Value, json};
 
 use crate::calls::Call;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use nova_harness::programs::{Ended, run, run_on};
+use nova_testkit::programs::{Ended, run, run_on};
 use serde_json::{Value, json};
 
 use crate::site::Site;

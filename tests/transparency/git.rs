@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use nova_harness::programs::{Ended, run};
+use nova_testkit::programs::{Ended, run};
 use serde_json::{Value, json};
 
 use crate::site::Site;

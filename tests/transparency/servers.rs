@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nova_harness::programs::{PYTHON, Running, go_clients, java_program, script};
-use nova_harness::until_within;
+use nova_testkit::programs::{PYTHON, Running, go_clients, java_program, script};
+use nova_testkit::until_within;
 
 use crate::site::Site;
 use crate::tools::find;

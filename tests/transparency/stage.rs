@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use nova_harness::relay::Relay;
-use nova_harness::{Node, Plan, X, free_port, issue};
+use nova_testkit::relay::Relay;
+use nova_testkit::{Node, Plan, X, free_port, issue};
 use serde_json::{Value, json};
 
 use crate::servers::{Server, Started};
@@ -38,7 +38,7 @@ impl Stage {
             hosts: TLS.iter().map(|tls| (host(*tls), "127.0.0.1".to_owned())).collect(),
             half_close: false,
             log: "warn",
-            prepare: |dir, _| nova_harness::muxer::stand_in(dir),
+            prepare: |dir, _| nova_testkit::muxer::stand_in(dir),
             ..Plan::default()
         });
         let who = issue(&node.web, "spiffe://web/host", "*.web.test");

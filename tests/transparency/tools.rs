@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use nova_harness::programs::installed;
+use nova_testkit::programs::installed;
 
 /// Finds a program in Debian's PostgreSQL directories or on `PATH`. Panics if it is missing.
 pub(crate) fn find(name: &str) -> PathBuf {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use nova_harness::programs::{PYTHON, script};
+use nova_testkit::programs::{PYTHON, script};
 
 use crate::site::Site;
 use crate::tools::find;

@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         "-p",
         "nova-relay",
     ]);
-    build.args(["-p", "nova-syscall-supervisor", "-p", "nova-novalet", "-p", "nova-tests"]);
+    build.args(["-p", "nova-syscall-supervisor", "-p", "nova-agent", "-p", "nova-e2e"]);
     report::command("building as for nodes (minutes the first time)", &mut build)?;
     let bins = places::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the test scenarios that call `nova_harness::latency::report`, one at a time and with their budgets enforced.
+/// Runs the test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
 fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(!args.json && (args.seconds, args.rounds) == (SECONDS, ROUNDS), "`isolation` supports only --case");
     ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");

@@ -78,8 +78,8 @@ pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Ve
 
 /// Returns the names of all targets.
 pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
-    let manifest = std::fs::read_to_string(places::root().join("fuzz/Cargo.toml"))?;
-    let manifest: Manifest = toml::from_str(&manifest).context("fuzz/Cargo.toml")?;
+    let manifest = std::fs::read_to_string(places::root().join("tests/fuzz/Cargo.toml"))?;
+    let manifest: Manifest = toml::from_str(&manifest).context("tests/fuzz/Cargo.toml")?;
     Ok(manifest.bin.into_iter().map(|bin| bin.name).collect())
 }
 
@@ -113,12 +113,12 @@ fn host() -> anyhow::Result<String> {
 
 fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
     let corpus = places::work_dir("corpus")?.join(target);
-    let artifacts = places::root().join("fuzz/artifacts").join(target);
+    let artifacts = places::root().join("tests/fuzz/artifacts").join(target);
     std::fs::create_dir_all(&corpus)?;
     std::fs::create_dir_all(&artifacts)?;
     let mut command = Command::new(bins.join(target));
     // libFuzzer writes to the first directory and only reads the others.
-    let seeds = Some(places::root().join("fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
+    let seeds = Some(places::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
     command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
     command.arg(format!("-timeout={TIMEOUT}")).arg(format!("-rss_limit_mb={MEMORY}")).arg("-print_final_stats=1");

@@ -9,7 +9,7 @@ use crate::pinned::DENY;
 use crate::{places, report};
 
 /// The feature set that CI both lints and tests.
-pub(crate) const WASM: &str = "--features=nova-supervisor/wasm";
+pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 
 type Check = fn() -> anyhow::Result<()>;
 

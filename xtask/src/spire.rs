@@ -14,7 +14,7 @@ pub(crate) const VERSION: &str = "1.15.3";
 /// Of its sources, as Go computes it. Its go.sum pins everything else.
 const SUM: &str = "h1:z1h9DOYWtPdPQiKL2F+BShzfTq0k235tdROg0WRo8S8=";
 pub(crate) const PROGRAMS: [&str; 2] = ["spire-server", "spire-agent"];
-/// The plugins that the configurations in tests/spire name.
+/// The plugins that the configurations in tests/e2e/spire name.
 const PLUGINS: [&str; 4] = ["disk", "jointoken", "memory", "unix"];
 
 /// What `go mod download` says.

@@ -20,7 +20,7 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    /// Returns the environment variables. `NOVA_STAGE` is the JSON form of `nova_tests::lab::stage::Stage`.
+    /// Returns the environment variables. `NOVA_STAGE` is the JSON form of `nova_e2e::lab::stage::Stage`.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
         let (kernel, modules) = apt::kernel().unzip();
         let kubernetes = KUBERNETES.find().zip(apt::node());

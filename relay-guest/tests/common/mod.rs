@@ -1,6 +1,6 @@
 //! A real nova-relay over the Unix link, with the test as its host and as its app. Everything blocks with a time-out.
 
-#[path = "../../../tests/harness/src/free_port.rs"]
+#[path = "../../../tests/testkit/src/free_port.rs"]
 #[allow(unreachable_pub, reason = "the harness hands it on")]
 mod free_port;
 

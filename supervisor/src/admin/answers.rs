@@ -2,8 +2,8 @@
 
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::operator::{Code, Failure};
-use nova_policy::workloads::{Backend, Port};
+use nova_daemon::admin::{Code, Failure};
+use nova_model::{Backend, Port};
 use serde::Serialize;
 use serde_json::Value;
 

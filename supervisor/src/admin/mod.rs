@@ -1,7 +1,7 @@
 //! The operator's socket: what the node knows, and why it decided as it did.
 //!
 //! What can be asked is [`protocol`]; `answers`, `replay` and `socket` (that of an app) produce the answers. The operator's socket itself
-//! is [`nova_daemon::operator`]. Nothing here changes what the node does.
+//! is [`nova_daemon::admin`]. Nothing here changes what the node does.
 
 mod answers;
 pub mod protocol;
@@ -13,7 +13,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_daemon::operator::{self, OperatorSocket};
+use nova_daemon::admin;
+use nova_daemon::admin::OperatorSocket;
 use nova_daemon::part::Parts;
 
 use crate::conn::Registry;
@@ -29,7 +30,7 @@ use crate::policy::bundles::BundleFeed;
 /// # Errors
 /// When the socket cannot be used on this runtime.
 pub async fn serve(socket: &OperatorSocket, handles: AdminHandles, stop: impl Future<Output = ()>) -> io::Result<()> {
-    operator::serve(socket, move |request| answers::answer(&handles, request), stop).await
+    admin::serve(socket, move |request| answers::answer(&handles, request), stop).await
 }
 
 /// What the answers are made from.

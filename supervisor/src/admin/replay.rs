@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_daemon::admin::{Code, Failure};
 use nova_daemon::audit;
-use nova_daemon::operator::{Code, Failure};
-use nova_policy::engine::Policy;
-use nova_policy::input::Input;
-use nova_policy::never;
-use nova_policy::pair::{Pair, PairError};
+use nova_engine::engine::Policy;
+use nova_engine::input::Input;
+use nova_engine::never;
+use nova_engine::query::{Pair, PairError};
 use serde_json::Value;
 
 use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};

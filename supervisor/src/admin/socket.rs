@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nova_daemon::operator::{Code, Failure};
-use nova_policy::workloads::Backend;
+use nova_daemon::admin::{Code, Failure};
+use nova_model::Backend;
 use nova_proto::broker::Refusal;
 use nova_proto::uds::{Reason, SocketFile};
 use tokio::runtime::Handle;

@@ -1,9 +1,10 @@
 //! Decisions and explanations of the policy crate as an operator gets them.
 
-use nova_policy::decision::Decision;
-use nova_policy::engine::Policy;
-use nova_policy::explain::{self, Considered, Test};
-use nova_policy::input::Input;
+use nova_engine::decision::Decision;
+use nova_engine::engine::Policy;
+use nova_engine::explain;
+use nova_engine::explain::{Considered, Test};
+use nova_engine::input::Input;
 use serde_json::Value;
 
 use super::AdminHandles;

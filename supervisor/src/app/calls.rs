@@ -93,8 +93,8 @@ fn accept(broker: &Path, pod: &PodUid, file: &SocketFile, door: &Arc<Door>, on: 
 
 #[cfg(test)]
 mod tests {
-    use nova_policy::host::Host;
-    use nova_policy::workloads::Dependency;
+    use nova_model::Dependency;
+    use nova_model::host::Host;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nova_daemon::guest::{Accepted, GuestSocket, Listener, Strangers, VsockListener};
 use nova_daemon::pressure::AcceptBackoff;
 use nova_daemon::unix::UnixListener;
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 

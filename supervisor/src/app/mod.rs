@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::operator::{OperatorSocket, SocketError};
+use nova_daemon::admin::{OperatorSocket, SocketError};
 use nova_daemon::part::{Part, Parts};
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::Ending;

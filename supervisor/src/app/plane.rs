@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::guest::{Listener, Strangers, VsockListener};
-use nova_policy::workloads::{Backend, Port};
+use nova_model::{Backend, Port};
 use socket2::Socket;
 use tokio::sync::watch;
 

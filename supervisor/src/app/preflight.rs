@@ -4,10 +4,10 @@
 use std::fs::FileType;
 use std::path::{Path, PathBuf};
 
+use nova_daemon::admin::OperatorSocket;
 use nova_daemon::audit::takes_lines;
-use nova_daemon::operator::OperatorSocket;
 use nova_daemon::{files, privileges, sandbox};
-use nova_policy::workloads::{Backend, Endpoint, Placement, PortTarget, Table};
+use nova_model::{Backend, Endpoint, Placement, PortTarget, Table};
 
 use super::inputs::Inputs;
 pub use super::inputs::with_causes;

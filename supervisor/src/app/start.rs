@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use nova_policy::workloads::State;
+use nova_model::State;
 use tokio::sync::watch;
 
 use crate::endpoint::Stage;

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use nova_daemon::causes;
-use nova_daemon::follow::{Versions, versions};
+use nova_daemon::file_watch::{Versions, versions};
 use nova_daemon::part::Part;
-use nova_policy::OWN_CA;
-use nova_policy::data::ExternalPeers;
-use nova_policy::engine::Policy;
+use nova_engine::data::ExternalPeers;
+use nova_engine::engine::Policy;
+use nova_engine::input::OWN_CA;
 use rustls_pki_types::CertificateDer;
 
 use crate::config::{FederatedConfig, TrustConfig};

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::ops::AddAssign;
 
 use nova_daemon::metrics::{Counts, Sheet};
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 
 use super::line::{Kind, Line, Verdict};
 use crate::limits::memory;

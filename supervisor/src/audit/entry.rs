@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
 use super::line::{Kind, Line, Verdict};

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
 use super::budget::{Budgets, Taken};

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_policy::decision::Decision;
-use nova_policy::engine::Policy;
-use nova_policy::input::{Direction, Input, LineFields, Phase};
+use nova_engine::decision::Decision;
+use nova_engine::engine::Policy;
+use nova_engine::input::{Direction, Input, LineFields, Phase};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 

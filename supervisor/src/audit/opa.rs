@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nova_policy::decision::Decision;
-use nova_policy::engine::Policy;
-use nova_policy::input::Input;
+use nova_engine::decision::Decision;
+use nova_engine::engine::Policy;
+use nova_engine::input::Input;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -134,9 +134,9 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use nova_policy::data::{IngressPort, NodeData, RuleEntry, TokenEntry};
-    use nova_policy::input::{Peer, Token};
-    use nova_policy::path::CanonicalPath;
+    use nova_engine::data::{IngressPort, NodeData, RuleEntry, TokenEntry};
+    use nova_engine::input::{Peer, Token};
+    use nova_engine::path::CanonicalPath;
     use serde_json::json;
 
     use super::*;

@@ -10,9 +10,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_policy::decision::Decision;
-use nova_policy::engine::Policy;
-use nova_policy::input::{Direction, Input};
+use nova_engine::decision::Decision;
+use nova_engine::engine::Policy;
+use nova_engine::input::{Direction, Input};
 
 use super::entry::Entry;
 use super::line::{Kind, Verdict};

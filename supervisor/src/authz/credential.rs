@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use nova_policy::data::{CredentialEntry, EgressTarget, UpstreamTls};
-use nova_policy::decision::Decision;
-use nova_policy::engine::Policy;
-use nova_policy::input::{Direction, Input, Phase};
+use nova_engine::data::{CredentialEntry, EgressTarget, UpstreamTls};
+use nova_engine::decision::Decision;
+use nova_engine::engine::Policy;
+use nova_engine::input::{Direction, Input, Phase};
 
 use crate::credentials::{Absent, Credential, Credentials, Fault, Injection};
 use crate::endpoint::EndpointSpec;

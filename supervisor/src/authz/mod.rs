@@ -8,10 +8,10 @@ use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use nova_policy::data::{CredentialForm, EgressTarget, UpstreamTls};
-use nova_policy::decision::{Decision, DecisionReason};
-use nova_policy::engine::{Evaluator, Policy};
-use nova_policy::input::{Direction, Input, Phase};
+use nova_engine::data::{CredentialForm, EgressTarget, UpstreamTls};
+use nova_engine::decision::{Decision, DecisionReason};
+use nova_engine::engine::{Evaluator, Policy};
+use nova_engine::input::{Direction, Input, Phase};
 
 use self::cache::Memory;
 pub use self::credential::NoCredential;

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::terminal::{self, CliError};
-use nova_policy::workloads;
 use nova_supervisor::app::preflight;
 use nova_supervisor::config::{Config, EndpointSource};
 
@@ -28,7 +27,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
         Ok(Config { endpoints: EndpointSource::File { path }, .. }) => Some(path.as_path()),
         _ => None,
     };
-    let domain = loaded.as_ref().map_or(workloads::DEV_TRUST_DOMAIN, |config| config.identity.trust_domain());
+    let domain = loaded.as_ref().map_or(nova_model::DEV_TRUST_DOMAIN, |config| config.identity.trust_domain());
     let mut placed = None;
     for file in of_config.into_iter().chain(placements) {
         match read(file).and_then(|bytes| parse(file, &bytes, domain)) {
@@ -66,17 +65,17 @@ fn as_the_supervisor(config: &Config) -> Result<Vec<String>, CliError> {
     Ok(preflight::mistakes(config))
 }
 
-fn parse(file: &Path, bytes: &[u8], trust_domain: &str) -> Result<workloads::Table, String> {
+fn parse(file: &Path, bytes: &[u8], trust_domain: &str) -> Result<nova_model::Table, String> {
     let name = file.display().to_string();
     let parsed =
-        nova_daemon::report::text(&name, bytes).and_then(|text| workloads::parse_in(&name, text, trust_domain));
+        nova_daemon::report::text(&name, bytes).and_then(|text| nova_model::parse_in(&name, text, trust_domain));
     parsed.map_err(|report| report.to_string())
 }
 
 /// Ports that name a certificate which the configuration does not have. Only both files together show this mistake.
-fn unknown_certificates(file: &Path, table: &workloads::Table, config: &Config) -> Vec<String> {
+fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config) -> Vec<String> {
     let known = |name: &str| config.certificates.iter().any(|certificate| certificate.name == name);
-    let mistake = |row: &workloads::Placement, port: &workloads::Port| {
+    let mistake = |row: &nova_model::Placement, port: &nova_model::Port| {
         let name = port.tls.certificate.as_deref().filter(|name| !known(name))?;
         Some(format!(
             "{}:{}: endpoint {}: port {} names certificate {name:?}, which supervisor.toml does not have (remedy: add it to \

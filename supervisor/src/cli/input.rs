@@ -112,7 +112,7 @@ impl Call {
             (false, Some(_)) => Phase::Opaque,
             (false, None) => Phase::Connect,
         });
-        let own_ca = || self.peer.is_some().then(|| nova_policy::input::OWN_CA.to_owned());
+        let own_ca = || self.peer.is_some().then(|| nova_engine::input::OWN_CA.to_owned());
         let fields = [
             ("direction", self.direction.map(word)),
             ("phase", Some(word(phase))),

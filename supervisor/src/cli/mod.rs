@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_daemon::operator::Ask;
+use nova_daemon::admin::Ask;
 use nova_daemon::terminal::{CliError, EXIT_CODES};
 use nova_supervisor::admin::protocol::Request;
 

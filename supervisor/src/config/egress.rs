@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use nova_daemon::config::{Document, Mistake};
-use nova_policy::Authority;
-use nova_policy::host::Host;
+use nova_model::host::{Authority, Host};
 use toml::de::DeValue;
 
 use super::value;

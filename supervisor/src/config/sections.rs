@@ -6,7 +6,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use nova_daemon::config::{Document, Section, admin_socket, audit_file, run_as, sandbox};
 use nova_daemon::report::Report;
-use nova_policy::workloads::DEV_TRUST_DOMAIN;
+use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 
 use super::{

@@ -60,7 +60,7 @@ pub(super) fn parse(text: &str) -> Result<BundleUrl, &'static str> {
     if authority.contains('@') {
         return Err("holds a user: no password belongs into this file");
     }
-    let parsed = nova_policy::Authority::parse(authority).map_err(|_| "has no host")?;
+    let parsed = nova_model::host::Authority::parse(authority).map_err(|_| "has no host")?;
     let host = parsed.host().as_str().to_owned();
     let port = parsed.port_or(if tls { 443 } else { 80 });
     let reach = if tls { Reach::Tls { host, port } } else { Reach::Plain { host, port } };

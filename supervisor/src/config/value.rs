@@ -2,7 +2,7 @@
 
 use ipnet::{IpNet, Ipv6Net};
 pub(super) use nova_daemon::config::value::*;
-use nova_policy::workloads;
+
 use nova_proto::ids::WorkloadId;
 use toml::de::DeValue;
 
@@ -26,7 +26,7 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> Parsed<String> {
 /// The id of a workload.
 pub(super) fn workload(value: &DeValue<'_>) -> Parsed<WorkloadId> {
     let remedy = "write the workload_id of the endpoints that this instance is for";
-    workloads::workload_id(text(value)?).map_err(|problem| Mistake::new(problem, remedy))
+    nova_model::workload_id(text(value)?).map_err(|problem| Mistake::new(problem, remedy))
 }
 
 /// An algorithm with a public key. With a shared key, whoever can check tokens can make them.

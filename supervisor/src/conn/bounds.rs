@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_policy::workloads::Limits;
+use nova_model::Limits;
 
 use super::body::BodyRules;
 use crate::endpoint::Endpoint;

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 
 use crate::audit::{AuditSink, Kind, Record};
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};

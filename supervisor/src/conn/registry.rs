@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 
 /// What the operator sees of an open connection.
 #[derive(Debug, Clone)]

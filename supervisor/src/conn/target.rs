@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use http::uri::PathAndQuery;
 use http::{Method, Uri};
-use nova_policy::never;
-use nova_policy::path::CanonicalPath;
+use nova_engine::never;
+use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
 use crate::protocol::framing::on_the_wire;

@@ -1,6 +1,6 @@
 //! Whether this node reaches the socket of an app at all. If not, the endpoint is refused alone, and its source hears what to do.
 
-use nova_policy::workloads::{Backend, PortTarget};
+use nova_model::{Backend, PortTarget};
 use nova_proto::uds::Reason;
 
 use super::order::{Rejection, Row, Update};

@@ -3,9 +3,10 @@
 
 use std::path::PathBuf;
 
-use nova_daemon::follow::{self, Changes, ReadError};
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::{Changes, ReadError};
 use nova_daemon::report::{self, Report};
-use nova_policy::workloads::{self, Backend, DEV_TRUST_DOMAIN, Guest, Placement};
+use nova_model::{Backend, DEV_TRUST_DOMAIN, Guest, Placement};
 use nova_proto::ids::{BootToken, WorkloadId};
 
 use super::mistakes::Mistakes;
@@ -57,14 +58,14 @@ impl FileSource {
     /// # Errors
     /// When the file cannot be read, or every mistake in it.
     pub fn load(&self) -> Result<Update, FileError> {
-        let bytes = follow::read(&self.path, MAX_BYTES)?;
+        let bytes = file_watch::read(&self.path, MAX_BYTES)?;
         self.parse(&bytes)
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Update, FileError> {
         let path = self.path.display().to_string();
         let text = report::text(&path, bytes).map_err(FileError::Mistakes)?;
-        let table = workloads::parse_in(&path, text, &self.trust_domain).map_err(FileError::Mistakes)?;
+        let table = nova_model::parse_in(&path, text, &self.trust_domain).map_err(FileError::Mistakes)?;
         let is_here = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
         let rows = table.endpoints.into_iter().filter(is_here).map(|placement| row(placement, self.dedicated.as_ref()));
         Ok(Update::Snapshot { epoch: 0, rows: rows.collect() })
@@ -74,8 +75,8 @@ impl FileSource {
     pub async fn run(self, control: Control) -> std::convert::Infallible {
         let (mut changes, mut told) = (Changes::default(), None);
         loop {
-            changes.next(|| follow::versions([self.path.clone()])).await;
-            match follow::read(&self.path, MAX_BYTES) {
+            changes.next(|| file_watch::versions([self.path.clone()])).await;
+            match file_watch::read(&self.path, MAX_BYTES) {
                 Ok(bytes) => {
                     self.take(&control, &bytes).await;
                     told = None;
@@ -138,7 +139,7 @@ mod tests {
 
     use std::time::Duration;
 
-    use nova_policy::workloads::{HealthCheck, HealthPlan, PortTarget, State};
+    use nova_model::{HealthCheck, HealthPlan, PortTarget, State};
 
     use super::*;
 

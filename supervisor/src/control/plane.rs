@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use nova_policy::workloads::Port;
+use nova_model::Port;
 use tokio::sync::watch;
 
 use crate::credentials::Credentials;

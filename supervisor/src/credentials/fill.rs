@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use http::HeaderValue;
-use nova_policy::data::BodyKind;
+use nova_engine::data::BodyKind;
 use zeroize::Zeroizing;
 
 use super::fault::Fault;

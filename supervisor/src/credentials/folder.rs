@@ -11,10 +11,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_daemon::follow::{Fingerprint, Versions, fingerprint, versions_in};
+use nova_daemon::file_watch::{Fingerprint, Versions, fingerprint, versions_in};
 use nova_daemon::part::Part;
-use nova_policy::data::is_plain_name;
-use nova_policy::workloads::Workload;
+use nova_model::{Workload, is_plain_name};
 
 use super::value::{Value, ValueError};
 use super::{Absent, Credential, Source};

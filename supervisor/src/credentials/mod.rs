@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use nova_daemon::follow::Versions;
+use nova_daemon::file_watch::Versions;
 use nova_daemon::part::Part;
-use nova_policy::workloads::Workload;
+use nova_model::Workload;
 
 use crate::config::CredentialConfig;
 use crate::endpoint::EndpointSpec;

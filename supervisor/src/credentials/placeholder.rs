@@ -15,7 +15,7 @@ use memchr::memmem;
 use zeroize::Zeroizing;
 
 /// How every placeholder starts.
-pub const PREFIX: &str = nova_policy::workloads::PLACEHOLDER;
+pub const PREFIX: &str = nova_model::PLACEHOLDER;
 /// Made once: every field of every request of a guest is searched.
 static FINDER: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(PREFIX));
 

@@ -1,8 +1,8 @@
 //! Which calls may share connections to the other side: those with the same key, which holds everything that makes
 //! connections different. When any of it changes, no call finds the old connections, and they expire.
 
-use nova_policy::data::EgressTarget;
-use nova_policy::workloads::PortTarget;
+use nova_engine::data::EgressTarget;
+use nova_model::PortTarget;
 use nova_proto::ids::PodUid;
 
 use super::parent::NextHop;

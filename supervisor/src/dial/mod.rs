@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::guest::GuestStream;
-use nova_policy::data::EgressTarget;
-use nova_policy::input::Direction;
+use nova_engine::data::EgressTarget;
+use nova_engine::input::Direction;
 use tokio::net::TcpStream;
 
 use self::happy_eyeballs::race;

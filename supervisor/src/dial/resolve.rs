@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_policy::data::EgressTarget;
-use nova_policy::host::Host;
+use nova_engine::data::EgressTarget;
+use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
 use super::happy_eyeballs::{in_turn, shuffle};
@@ -226,7 +226,7 @@ fn check_name(host: &str, target: &EgressTarget) -> Result<(), DialFailure> {
 
 #[cfg(test)]
 mod tests {
-    use nova_policy::data::UpstreamTls;
+    use nova_engine::data::UpstreamTls;
 
     use super::*;
 

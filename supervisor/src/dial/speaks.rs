@@ -1,9 +1,9 @@
 //! Which version of HTTP carries a call: what its permit asks for, and what the handshake offers and agrees on.
 
 use http::Version;
-use nova_policy::data::EgressTarget;
-use nova_policy::input::Phase;
-use nova_policy::workloads::Protocol;
+use nova_engine::data::EgressTarget;
+use nova_engine::input::Phase;
+use nova_model::Protocol;
 
 use crate::authz::Permit;
 use crate::net::stream::Stream;

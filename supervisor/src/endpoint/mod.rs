@@ -16,7 +16,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_daemon::bucket::Bucket;
 /// What its source (novalet or a file) says of an endpoint; [`Endpoint`] is its live state in this process.
-pub use nova_policy::workloads::Endpoint as EndpointSpec;
+pub use nova_model::Endpoint as EndpointSpec;
 use tokio::sync::{Semaphore, watch};
 
 use crate::identity::PodCaCell;

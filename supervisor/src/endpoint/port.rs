@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nova_policy::workloads::Port;
+use nova_model::Port;
 use tokio::sync::watch;
 
 /// How far a port may serve.

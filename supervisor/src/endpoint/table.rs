@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 use nova_proto::ids::PodUid;
 use tokio::sync::watch;
 
@@ -156,7 +156,7 @@ impl EndpointTable {
 pub(crate) mod tests {
     use std::time::Duration;
 
-    use nova_policy::workloads::{Guest, HealthPlan, Limits, State, Workload};
+    use nova_model::{Guest, HealthPlan, Limits, State, Workload};
     use nova_proto::ids::{BootToken, SpiffeId, TenantId, WorkloadId};
 
     use super::*;

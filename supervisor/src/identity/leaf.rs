@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_policy::host::Host;
+use nova_model::host::Host;
 use nova_proto::ids::{InvalidId, SpiffeId};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_policy::workloads::{Endpoint, Workload};
+use nova_model::{Endpoint, Workload};
 use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use tokio::sync::watch;
 use zeroize::Zeroizing;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, StatusCode};
-use nova_daemon::follow::{Versions, versions};
+use nova_daemon::file_watch::{Versions, versions};
 use nova_daemon::part::Part;
 use tokio::sync::watch;
 

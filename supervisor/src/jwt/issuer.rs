@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use jsonwebtoken::{Algorithm, Validation, decode};
-use nova_policy::input::Token;
+use nova_engine::input::Token;
 use nova_proto::ids::SpiffeId;
 use serde_json::Value;
 use tokio::sync::Notify;

@@ -15,7 +15,7 @@ const MIN_RSA: usize = 342;
 pub enum KeyError {
     /// The file cannot be read.
     #[error(transparent)]
-    Read(#[from] nova_daemon::follow::ReadError),
+    Read(#[from] nova_daemon::file_watch::ReadError),
     /// Not a set of keys.
     #[error("{what} is no JSON Web Key Set: {problem}; write {{\"keys\": [...]}} with public keys")]
     Form {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::follow;
+use nova_daemon::file_watch;
 use tokio::sync::watch;
 
 use super::keys::{KeyError, KeySet, Purpose};
@@ -62,6 +62,6 @@ impl Source {
 }
 
 pub(super) fn read(path: &Path, purpose: Purpose) -> Result<KeySet, KeyError> {
-    let bytes = follow::read(path, MAX_BYTES)?;
+    let bytes = file_watch::read(path, MAX_BYTES)?;
     KeySet::parse_for(&path.display().to_string(), &bytes, purpose)
 }

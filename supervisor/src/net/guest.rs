@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::guest::{self, Address, DialError, GuestStream, Transport};
-use nova_policy::workloads::{Backend, PortTarget};
+use nova_model::{Backend, PortTarget};
 use nova_proto::broker::Refusal;
 use nova_proto::framed::Channel;
 use nova_proto::hello::{Kind, Status};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwapOption, Guard};
-use nova_policy::engine::Policy;
+use nova_engine::engine::Policy;
 use tokio::sync::watch;
 
 use crate::endpoint::{Endpoint, Stage};
@@ -87,9 +87,9 @@ pub(crate) mod testing {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use nova_policy::bundle::{self, KeyPair, SigningKey, VerifyKeys, VerifyOptions};
-    use nova_policy::data::{NodeData, SCHEMA, WorkloadEntry};
-    use nova_policy::engine::Policy;
+    use nova_bundle::{KeyPair, SigningKey, VerifyKeys, VerifyOptions};
+    use nova_engine::data::{NodeData, SCHEMA, WorkloadEntry};
+    use nova_engine::engine::Policy;
     use nova_policy::publish::{Publish, bundle_of};
 
     use super::PolicyCell;
@@ -110,7 +110,7 @@ pub(crate) mod testing {
         keys.insert("k", pair.algorithm, &pair.public_pem);
         let options =
             VerifyOptions { keys: &keys, key_id: None, scope: "n", now: NOW, stale_grace: 0, newer_than: None };
-        let bundle = bundle::verify(&bytes, &options).expect("it verifies");
+        let bundle = nova_engine::verify(&bytes, &options).expect("it verifies");
         Arc::new(Policy::load(bundle).expect("it loads"))
     }
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 use nova_daemon::guest::GuestSocket;
 use nova_daemon::pressure::{AcceptBackoff, Pressure};
 use nova_daemon::unix::UnixStream;
-use nova_policy::workloads;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
@@ -136,7 +135,7 @@ impl Workers {
     pub fn listen(
         &self,
         endpoint: &Arc<Endpoint>,
-        port: &workloads::Port,
+        port: &nova_model::Port,
         sockets: Vec<StdTcpListener>,
         stage: &watch::Receiver<PortStage>,
     ) {

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use nova_daemon::causes;
-use nova_daemon::follow::{Versions, versions};
+use nova_daemon::file_watch::{Versions, versions};
 use nova_daemon::part::Part;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;

@@ -9,15 +9,15 @@ use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use nova_daemon::operator::{MAX_CLIENTS, MAX_LINE, OperatorSocket, SocketError};
+use nova_daemon::admin::{MAX_CLIENTS, MAX_LINE, OperatorSocket, SocketError};
 use nova_daemon::part::{Part, Parts};
-use nova_harness::bundles::{ALSO_B, NODE, Node, ONLY_A, X_DELETES_A, X_READS_A, X_READS_B};
-use nova_harness::until;
-use nova_policy::input::Input;
+use nova_engine::input::Input;
 use nova_supervisor::admin::{AdminHandles, serve};
 use nova_supervisor::conn::{Live, Registry};
 use nova_supervisor::identity::{DevCa, DevSource};
 use nova_supervisor::policy::bundles::BundleFeed;
+use nova_testkit::bundles::{ALSO_B, NODE, Node, ONLY_A, X_DELETES_A, X_READS_A, X_READS_B};
+use nova_testkit::until;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -118,7 +118,7 @@ impl Served {
     }
 
     fn cli(&self, args: &[&str]) -> Output {
-        let mut command = Command::new(nova_harness::supervisor());
+        let mut command = Command::new(nova_testkit::supervisor());
         command.args(args).arg("--socket").arg(&self.socket).output().expect("the command runs")
     }
 }
@@ -207,7 +207,7 @@ fn another_user_is_refused_even_if_the_file_lets_him_in() {
     fs::set_permissions(&served.socket, fs::Permissions::from_mode(0o666)).expect("chmod");
     // A copy in a place that the other user can run it from.
     let copy = served.node.dir.path().join("nova-supervisor");
-    fs::copy(nova_harness::supervisor(), &copy).expect("copied");
+    fs::copy(nova_testkit::supervisor(), &copy).expect("copied");
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).expect("chmod");
     let mut command = Command::new(&copy);
     command.uid(65_534).gid(65_534).args(["policy", "--socket"]).arg(&served.socket);
@@ -546,7 +546,7 @@ fn connections_come_and_go() {
     assert_eq!(text(&served.cli(&["connections"])), "no open connections\n");
     let live = Live {
         decision_id: "00aa-6".into(),
-        direction: nova_policy::input::Direction::Egress,
+        direction: nova_engine::input::Direction::Egress,
         workload: "x".into(),
         peer: "\u{1b}[2Jdb.example".into(),
         what: "db.example:5432".into(),
@@ -562,7 +562,7 @@ fn connections_come_and_go() {
 
 #[test]
 fn no_supervisor_at_the_socket_is_a_failure_with_a_remedy() {
-    let mut command = Command::new(nova_harness::supervisor());
+    let mut command = Command::new(nova_testkit::supervisor());
     let output = command.args(["endpoints", "--socket", "/nonexistent/admin.sock"]).output().expect("runs");
     assert_eq!(output.status.code(), Some(1));
     assert!(error_text(&output).contains("is it running"), "{}", error_text(&output));

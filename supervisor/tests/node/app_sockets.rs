@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use nova_harness::h2::{Event, H2};
-use nova_harness::{App, HTTPS, Link, Node, PATIENCE, Plan, RAW, RULES, Tls, config, dial, is, polite, until};
+use nova_testkit::h2::{Event, H2};
+use nova_testkit::{App, HTTPS, Link, Node, PATIENCE, Plan, RAW, RULES, Tls, config, dial, is, polite, until};
 use serde_json::{Value, json};
 
 const POD: &str = "pod-u";
@@ -203,7 +203,7 @@ fn an_app_is_asked_for_its_health_as_localhost() {
     // Otherwise the app could pass the previous connect-only check, and an endpoint that has served keeps its listeners.
     until("the edit is applied", || node.endpoint("u").is_some_and(|row| row["generation"] == 2));
     let sick = OnNode::start(&folder(&node), |mut link, app| {
-        while let Ok(request) = nova_harness::read_request(&mut link) {
+        while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.saw(&request);
             link.send("HTTP/1.1 503 Not yet\r\nContent-Length: 0\r\n\r\n");
         }
@@ -268,7 +268,7 @@ fn a_socket_that_cannot_be_had_is_refused_alone_and_says_what_to_do() {
     assert_eq!(long.stage("u").as_deref(), Some("egress only"), "links could lead anywhere in this folder");
     long.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "f".repeat(108)}}}));
     let metrics = || {
-        let mut command = Command::new(nova_harness::supervisor());
+        let mut command = Command::new(nova_testkit::supervisor());
         let output = command.arg("metrics").arg("--socket").arg(long.dir.path().join("admin.sock")).output();
         String::from_utf8(output.expect("it runs").stdout).expect("UTF-8")
     };
@@ -297,22 +297,22 @@ const CARRIER: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfol
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn the_carriers_folders_are_enough_and_need_not_be_writable() {
-    if !nova_harness::unshared::inside_with_mounts(&the_carriers_folders_are_enough_and_need_not_be_writable) {
+    if !nova_testkit::unshared::inside_with_mounts(&the_carriers_folders_are_enough_and_need_not_be_writable) {
         return;
     }
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let [writable, root] = dirs.each_ref().map(|dir| dir.path().to_str().expect("UTF-8"));
-    let mounted = nova_harness::unshared::run("sh", &["-c", CARRIER, "sh", writable, root]);
+    let mounted = nova_testkit::unshared::run("sh", &["-c", CARRIER, "sh", writable, root]);
     assert!(mounted.status.success(), "{mounted:?}");
     let node = start(&format!("[sockets]\nroot = \"{root}\"\n"));
     let app = OnNode::start(&Path::new(writable).join(POD), polite);
     node.wait_serving(&["u"]);
     assert_eq!(get(&node), 200);
-    let mut command = Command::new(nova_harness::supervisor());
+    let mut command = Command::new(nova_testkit::supervisor());
     let output = command.args(["explain", "uds", POD, "--socket"]).arg(node.dir.path().join("admin.sock")).output();
     let shown = String::from_utf8(output.expect("it runs").stdout).expect("UTF-8");
     assert!(shown.contains("connected") && shown.contains(&format!("{root}/pod-u/app.sock")), "{shown}");
     drop((app, node));
     // A mount point cannot be removed.
-    nova_harness::unshared::run("umount", &["--lazy", root, writable]);
+    nova_testkit::unshared::run("umount", &["--lazy", root, writable]);
 }

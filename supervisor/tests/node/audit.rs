@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use nova_harness::{
+use nova_testkit::{
     A, B, HTTPS, Node, Plan, RAW, Upstream, X, hello, is, read_answer, read_head, read_request, token, until,
 };
 use serde_json::{Value, json};
@@ -136,7 +136,7 @@ fn an_app_that_dies_in_the_middle_is_recorded_as_that() {
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
     assert!(is(&line, &[("verdict", "error"), ("reason", "upstream_closed")]), "{line}");
     assert_eq!(line["bytes_out"], 5);
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     // The app's end is passed on; the caller's own side is still its own.
@@ -179,7 +179,7 @@ fn nothing_is_missing_in_the_log_of_a_supervisor_that_was_stopped() {
     let _silent: Vec<_> = (0..5).map(|_| node.proxy(X)).collect();
     let mut half = node.guest(X).connect();
     half.write_all(&hello(1, false, token(X), "")[..10]).expect("sent");
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     let mut last = node.call(Some(&x), HTTPS).expect("connected");
     last.send("GET /v1/orders/last HTTP/1.1\r\nHost: a\r\n\r\n");
@@ -369,7 +369,7 @@ fn with_few_lines() -> Plan {
 fn flood_of_denials(node: &Node, stop: &AtomicBool) {
     let to = format!("{}:{RAW}", node.ip(21));
     while !stop.load(Ordering::Relaxed) {
-        if let Ok(mut refused) = nova_harness::dial(&node.ip(50), &to) {
+        if let Ok(mut refused) = nova_testkit::dial(&node.ip(50), &to) {
             let _ = refused.read(&mut [0; 1]);
         }
     }
@@ -417,13 +417,13 @@ fn what_an_app_has_acted_on_has_its_own_line_whatever_is_wrong_with_the_rest() {
         for n in 0..4 {
             let path: &'static str = format!("/v1/orders/h2-{n}-").leak();
             let mut h2 = node.call_h2(&x, HTTPS);
-            h2.headers(1, &[&nova_harness::h2::head("POST", path)[..], &[("content-length", "5")]].concat(), false);
+            h2.headers(1, &[&nova_testkit::h2::head("POST", path)[..], &[("content-length", "5")]].concat(), false);
             has_acted(path);
             match n {
                 0 => h2.data(1, b"more than five", true),
                 1 => h2.data(1, b"four", true),
                 2 => h2.headers(1, &[("connection", "close")], true),
-                _ => h2.reset(1, nova_harness::h2::CANCEL),
+                _ => h2.reset(1, nova_testkit::h2::CANCEL),
             }
             h2.ask(3, "GET", "/admin");
         }
@@ -539,14 +539,14 @@ fn every_decision_can_be_decided_again_from_a_line_that_says_nothing_twice() {
     read_head(&mut tunnel).expect("an answer");
     tunnel.finish();
     let _ = tunnel.rest();
-    let _ = nova_harness::dial(&node.ip(50), &format!("{}:{RAW}", node.ip(21))).map(|mut tcp| tcp.read(&mut [0; 1]));
+    let _ = nova_testkit::dial(&node.ip(50), &format!("{}:{RAW}", node.ip(21))).map(|mut tcp| tcp.read(&mut [0; 1]));
     drop((tls, link, tunnel));
     until("all connections ended", || node.open("x") == 0 && node.open("service-a") == 0);
     let decided = |line: &Value| line["input_hash"].is_string();
     let lines = node.audited(16, decided);
     for line in lines {
         let replayed = node.ask(&json!({"op": "replay", "decision_id": line["decision_id"]})).expect("an answer");
-        assert_eq!(replayed["input"], nova_harness::input_of(&line), "{line}");
+        assert_eq!(replayed["input"], nova_testkit::input_of(&line), "{line}");
         assert_eq!(replayed["then"]["rule"].as_str(), Some(line["rule"].as_str().unwrap_or_default()), "{line}");
         assert!(line["path"].as_str().is_none_or(|path| line.to_string().matches(path).count() == 1), "{line}");
         assert!(line.to_string().len() < line["path"].as_str().map_or(0, str::len) + 900, "{line}");

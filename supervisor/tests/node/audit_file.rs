@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use nova_harness::{A, HTTPS, Node, Plan, is, read_request, until};
+use nova_testkit::{A, HTTPS, Node, Plan, is, read_request, until};
 use serde_json::{Value, json};
 
 /// A node whose log is in a folder of its own, where others may put it away.
@@ -95,7 +95,7 @@ fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) 
     let logs = dir.join("logs");
     fs::create_dir(&logs).expect("a folder");
     let mounted =
-        nova_harness::unshared::run("mount", &["-t", "tmpfs", "-o", "size=100m", "none", &logs.display().to_string()]);
+        nova_testkit::unshared::run("mount", &["-t", "tmpfs", "-o", "size=100m", "none", &logs.display().to_string()]);
     assert!(mounted.status.success(), "{}", String::from_utf8_lossy(&mounted.stderr));
     std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).expect("a link");
 }
@@ -103,7 +103,7 @@ fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls() {
-    if !nova_harness::unshared::inside_with_loopback(
+    if !nova_testkit::unshared::inside_with_loopback(
         &a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls,
     ) {
         return;
@@ -114,7 +114,7 @@ fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls()
     let go = node.guest(A).serve_in_halves();
     let mut open = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
     open.send("GET /v1/orders/open HTTP/1.1\r\nHost: a\r\n\r\n");
-    nova_harness::read_head(&mut open).expect("a head");
+    nova_testkit::read_head(&mut open).expect("a head");
     assert!(ready(&node)["warnings"].to_string().contains("MiB are free on the disk of the audit log"));
     let filling = node.dir.path().join("logs/other");
     fs::write(&filling, vec![0; 60 << 20]).expect("written");
@@ -145,7 +145,7 @@ fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
     node.terminate();
     node.wait_exit();
     let verify = || {
-        let mut command = Command::new(nova_harness::supervisor());
+        let mut command = Command::new(nova_testkit::supervisor());
         let output = command.args(["audit", "verify"]).arg(&log).output().expect("it runs");
         (output.status.code(), String::from_utf8(output.stdout).expect("UTF-8"))
     };
@@ -164,7 +164,7 @@ fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
     assert_eq!(code, Some(0), "{said}");
     let known = ["audit", "verify", "--known", said.lines().last().expect("a hash")];
     let code = |more: &[&str]| {
-        Command::new(nova_harness::supervisor())
+        Command::new(nova_testkit::supervisor())
             .args(known)
             .args(more)
             .arg(&log)

@@ -1,14 +1,14 @@
 //! The decision log in OPA's form: one event per decision, nothing secret in it, and the names that real OPA writes.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
-#[path = "../../../policy/tests/opa/process/mod.rs"]
+#[path = "../../../policy/compiler/tests/opa/process.rs"]
 mod opa;
 
 use std::collections::BTreeSet;
 use std::io::Read;
 
-use nova_harness::{HTTPS, Node, Plan, Upstream, X, is, read_answer, read_head, until};
-use nova_policy::decision::Decision;
+use nova_engine::decision::Decision;
+use nova_testkit::{HTTPS, Node, Plan, Upstream, X, is, read_answer, read_head, until};
 use serde_json::{Value, json};
 
 fn node() -> Node {
@@ -61,7 +61,7 @@ fn each_decision_is_one_event_with_the_answer_of_the_policy_and_no_secret() {
         assert_eq!(all.len(), 1, "{line}: {all:#?}");
         let event = all[0];
         assert_eq!(event["bundles"], json!({"nova": {"revision": line["revision"]}}));
-        assert_eq!((&event["path"], &event["input"]), (&json!("nova/authz/decision"), &nova_harness::input_of(line)));
+        assert_eq!((&event["path"], &event["input"]), (&json!("nova/authz/decision"), &nova_testkit::input_of(line)));
         let result: Decision = serde_json::from_value(event["result"].clone()).expect("a decision");
         assert_eq!(result.allow, line["verdict"] == "allow", "{line}");
         assert_eq!(

@@ -5,8 +5,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-use nova_harness::{A, Node, PATIENCE, Plan, RAW, X, dial, is, until, until_within};
 use nova_supervisor::identity::DevCa;
+use nova_testkit::{A, Node, PATIENCE, Plan, RAW, X, dial, is, until, until_within};
 
 /// As long as the supervisor needs to ask twice.
 const REFUSES: Duration = Duration::from_secs(1);

@@ -11,14 +11,14 @@ use std::{fs, thread};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
-use nova_harness::h2::H2;
-use nova_harness::pair::Second;
-use nova_harness::programs::{GrpcApp, go_clients, run};
-use nova_harness::{
+use nova_supervisor::identity::DevCa;
+use nova_testkit::h2::H2;
+use nova_testkit::pair::Second;
+use nova_testkit::programs::{GrpcApp, go_clients, run};
+use nova_testkit::{
     Answer, Link, Node, PATIENCE, Plan, RULES, Upstream, is, read_answer, read_request, svids, unshared, until,
     until_within,
 };
-use nova_supervisor::identity::DevCa;
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use serde_json::json;
 use tokio::runtime::Runtime;

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 
 use base64::Engine as _;
-use nova_harness::secure::{Host, Leaf, dns};
-use nova_harness::{
+use nova_testkit::secure::{Host, Leaf, dns};
+use nova_testkit::{
     A, HTTPS, Node, Plan, Upstream, X, header, is, issue, read_answer, read_head, read_raw_head, read_request,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa};
@@ -24,7 +24,7 @@ fn plain_address(node: &Node) -> String {
 fn client_hello(name: &str) -> Vec<u8> {
     let name = name.to_owned().try_into().expect("a name");
     let mut hello = Vec::new();
-    ClientConnection::new(nova_harness::config(None), name).expect("a client").write_tls(&mut hello).expect("written");
+    ClientConnection::new(nova_testkit::config(None), name).expect("a client").write_tls(&mut hello).expect("written");
     hello
 }
 
@@ -153,7 +153,7 @@ fn method_override_needs_both_methods() {
     let seen = upstream.seen();
     assert_eq!((seen.len(), header(&seen[0], "x-http-method-override").as_deref()), (2, Some("GET")));
     let line = node.audited_once(|line| line["verdict"] == "allow" && line["input"]["method_override"] == "PUT");
-    assert_eq!(nova_harness::input_of(&line)["method_override"], "PUT");
+    assert_eq!(nova_testkit::input_of(&line)["method_override"], "PUT");
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn literal_paths_need_rule_option() {
         assert_eq!((response.status, response.text()), (200, format!("GET /bucket/{key} HTTP/1.1")));
     }
     let line = node.audited_once(|line| line["path"] == "/bucket/a/../b");
-    assert_eq!(nova_harness::input_of(&line)["path"], "/bucket/a/../b");
+    assert_eq!(nova_testkit::input_of(&line)["path"], "/bucket/a/../b");
     for target in ["/other/../bucket/a", "/bucket/a%00b", "/bucket/a\\b"] {
         assert_eq!(ask(&node, &plain("GET", target, "")).status, 400, "{target}");
     }
@@ -212,7 +212,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
     let status = |pinned: &Leaf, presented: &Leaf| {
         let der = base64::engine::general_purpose::STANDARD.encode(&pinned.chain[0]);
         let pem = json!(format!("-----BEGIN CERTIFICATE-----\n{der}\n-----END CERTIFICATE-----\n"));
-        node.publish(&nova_harness::RULES.replace("pem_file: web-ca.pem", &format!("pem: {pem}")));
+        node.publish(&nova_testkit::RULES.replace("pem_file: web-ca.pem", &format!("pem: {pem}")));
         host.configure(presented.speaks(&["http/1.1"]));
         ask(&node, "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
     };

@@ -32,7 +32,7 @@ mode = "none"
 "#;
 
 fn run(args: &[&str], dir: &Path) -> (Option<i32>, String) {
-    let mut command = Command::new(nova_harness::supervisor());
+    let mut command = Command::new(nova_testkit::supervisor());
     let Output { status, stderr, stdout } = command.args(args).current_dir(dir).output().expect("the command runs");
     let text = String::from_utf8([stdout, stderr].concat()).expect("UTF-8");
     (status.code(), text)

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::{Node, Plan, Upstream, X, is, read_head, read_request, server_config, until};
+use nova_testkit::{Node, Plan, Upstream, X, is, read_head, read_request, server_config, until};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
@@ -102,7 +102,7 @@ fn assert_no_credential_leaks(proc_name: &str) {
 
 /// A destination that answers each request with what `answer` makes of it.
 fn answering(node: &Node, name: &str, answer: impl Fn(&str) -> String + Send + Sync + 'static) -> Upstream {
-    let who = server_config(&nova_harness::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test")));
+    let who = server_config(&nova_testkit::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test")));
     let at = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
     Upstream::start(&at, move |stream| {
         let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
@@ -147,7 +147,7 @@ fn an_answer_whose_fields_say_the_secret_back_is_withheld_and_named() {
 fn an_answer_whose_reason_phrase_says_the_secret_back_is_withheld() {
     let node = Node::with(plan());
     let _host = answering(&node, "bearer", |request| {
-        let said = nova_harness::header(request, "authorization").unwrap_or_default();
+        let said = nova_testkit::header(request, "authorization").unwrap_or_default();
         format!("HTTP/1.1 200 Hello {said}\r\nContent-Length: 0\r\n\r\n")
     });
     let answer = ask(&node, &get("bearer.test", "/v1/x", ""));
@@ -168,7 +168,7 @@ fn an_answer_to_a_call_without_a_credential_may_say_what_it_wants() {
 fn trailers_that_say_the_secret_back_break_the_answer_off() {
     let node = Node::with(plan());
     let _host = answering(&node, "bearer", |request| {
-        let said = nova_harness::header(request, "authorization").unwrap_or_default();
+        let said = nova_testkit::header(request, "authorization").unwrap_or_default();
         format!(
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: {said}\r\n\r\n"
         )
@@ -220,10 +220,10 @@ fn a_body_that_says_the_secret_back_breaks_off_before_it() {
     };
     let _hosts = ALL.map(|(name, ..)| {
         answering(&node, name, move |request| {
-            let coding = nova_harness::header(request, "accept-encoding").unwrap_or_default();
+            let coding = nova_testkit::header(request, "accept-encoding").unwrap_or_default();
             assert_eq!(coding == "identity", name != "aws", "{request}");
             let text = mirrored(request);
-            match nova_harness::header(request, "x-how").as_deref() {
+            match nova_testkit::header(request, "x-how").as_deref() {
                 Some("length") => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len()),
                 _ => chunked(&text),
             }
@@ -239,9 +239,9 @@ fn a_body_that_says_the_secret_back_breaks_off_before_it() {
                 &format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {how}\r\n"),
             ));
             let mut told = Vec::new();
-            link.stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+            link.stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
             if name == "aws" {
-                assert_eq!(nova_harness::read_answer(&mut link).expect("a signature is no secret").status, 200);
+                assert_eq!(nova_testkit::read_answer(&mut link).expect("a signature is no secret").status, 200);
                 continue;
             }
             let _ = link.read_to_end(&mut told);
@@ -278,6 +278,6 @@ fn a_long_answer_to_a_call_with_a_credential_arrives_as_it_is() {
     let mut link = node.proxy(X);
     for _ in 0..2 {
         link.send(get("bearer.test", "/v1/x", ""));
-        assert!(nova_harness::read_answer(&mut link).expect("an answer").text() == text);
+        assert!(nova_testkit::read_answer(&mut link).expect("an answer").text() == text);
     }
 }

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_harness::{
+use nova_testkit::{
     Link, Node, PATIENCE, Plan, Upstream, X, header, is, read_answer, read_head, read_request, rows, server_config,
     token, until,
 };
@@ -202,7 +202,7 @@ fn a_changed_file_is_used_without_a_restart_and_on_connections_of_its_own() {
 fn nothing_is_sent_to_a_destination_that_does_not_prove_its_name() {
     let node = Node::with(plan());
     let stranger = nova_supervisor::identity::DevCa::generate().expect("a CA");
-    let who = nova_harness::issue(&stranger, "spiffe://web/bearer", "bearer.test");
+    let who = nova_testkit::issue(&stranger, "spiffe://web/bearer", "bearer.test");
     let wrong = Upstream::https(&address(&node, "bearer"), &who);
     assert_eq!(ask(&node, &get("bearer.test", "/v1/x", "")).status, 502);
     node.audited_once(|line| is(line, &[("reason", "upstream_identity"), ("credential", "bearer")]));
@@ -212,7 +212,7 @@ fn nothing_is_sent_to_a_destination_that_does_not_prove_its_name() {
 #[test]
 fn redirects_are_passed_on_and_never_followed() {
     let node = Node::with(plan());
-    let who = server_config(&nova_harness::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
+    let who = server_config(&nova_testkit::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
     let places = ["http://bearer.test:8080/", "https://evil.test/", "//evil.test", "/v1/next"];
     let next = std::sync::Mutex::new(places.into_iter());
     let _upstream = Upstream::start(&address(&node, "bearer"), move |stream| {
@@ -288,7 +288,7 @@ fn injects_into_websocket_handshake_only_if_granted() {
         [("bearer", "http://", format!("Bearer {BEARER}")), ("db", "wss://", "AWS4-HMAC-SHA256 ".to_owned())]
     {
         let host = format!("{name}.test");
-        let config = server_config(&nova_harness::issue(&node.web, "spiffe://web/host", &host));
+        let config = server_config(&nova_testkit::issue(&node.web, "spiffe://web/host", &host));
         let _upstream = Upstream::start(&address(&node, name), move |stream| {
             let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a server"), stream);
             let authorization = header(&read_request(&mut stream).expect("a request"), "authorization");
@@ -360,7 +360,7 @@ fn a_request_waits_for_the_place_of_its_body_no_longer_than_for_the_body() {
 #[test]
 fn a_bundle_that_takes_the_credential_away_ends_what_is_under_way_with_it() {
     let node = Node::with(plan());
-    let who = server_config(&nova_harness::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
+    let who = server_config(&nova_testkit::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
     let _upstream = Upstream::start(&address(&node, "bearer"), move |stream| {
         let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
         let mut stream = StreamOwned::new(server, stream);

@@ -1,7 +1,7 @@
 //! Requests to AWS as they arrive there, checked as a server checks them: the signature is made again from the bytes that came.
 
 use aws_lc_rs::{digest, hmac};
-use nova_harness::{Node, header, is};
+use nova_testkit::{Node, header, is};
 
 use crate::credentials_support::{AWS, SESSION, ask, get, plan, post, upstream};
 
@@ -38,12 +38,12 @@ fn sign(scope: &str, text: &str) -> String {
 fn s3_gets_uploads_as_they_come_with_a_signature_over_the_head() {
     let node = Node::with(plan());
     let upstream = upstream(&node, "aws");
-    let mut link = node.proxy(nova_harness::X);
+    let mut link = node.proxy(nova_testkit::X);
     link.send(
         "PUT http://aws.test:9443/v1/a%20b?x=1&b=%2f HTTP/1.1\r\nHost: aws.test:9443\r\nAuthorization: AWS4-HMAC-SHA256 own\r\n\
          X-Amz-Meta-A:  two   words \r\nX-Amz-Security-Token: own\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     );
-    assert_eq!(nova_harness::read_answer(&mut link).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_answer(&mut link).expect("an answer").status, 200);
     let seen = upstream.seen().remove(0);
     let authorization = header(&seen, "authorization").expect("signed");
     assert!(
@@ -95,9 +95,9 @@ fn signs_large_bodies_up_to_the_limit() {
 #[test]
 fn announced_length_allocates_nothing() {
     let node = Node::with(plan());
-    let mut link = node.proxy(nova_harness::X);
+    let mut link = node.proxy(nova_testkit::X);
     link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 30000000"));
-    assert!(nova_harness::read_head(&mut link).expect("a response").starts_with("HTTP/1.1 100"));
+    assert!(nova_testkit::read_head(&mut link).expect("a response").starts_with("HTTP/1.1 100"));
     let memory = node.endpoint("x").and_then(|endpoint| endpoint["memory"].as_u64()).expect("a size");
     assert!(memory < 4 << 20, "{memory} bytes");
 }

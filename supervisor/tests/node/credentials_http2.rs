@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use nova_harness::h2::{END_STREAM, Event, H2, HEADERS};
-use nova_harness::{Node, Plan, Upstream, X, is, read_head, server_config};
+use nova_testkit::h2::{END_STREAM, Event, H2, HEADERS};
+use nova_testkit::{Node, Plan, Upstream, X, is, read_head, server_config};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::credentials_support::{ALL, AWS, FILLED, SESSION, address, answer, ask, get, plan, post};
@@ -21,13 +21,13 @@ struct Seen {
 
 impl Seen {
     fn get(&self, name: &str) -> &str {
-        nova_harness::h2::find(&self.fields, name).unwrap_or_default()
+        nova_testkit::h2::find(&self.fields, name).unwrap_or_default()
     }
 }
 
 /// A host of `name` that picks HTTP/2 and answers 200.
 fn host(node: &Node, name: &str, value: &'static str) -> (Upstream, Arc<Mutex<Vec<Seen>>>) {
-    let who = nova_harness::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test"));
+    let who = nova_testkit::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test"));
     let mut config = ServerConfig::clone(&server_config(&who));
     config.alpn_protocols = vec![b"h2".to_vec()];
     let (config, seen) = (Arc::new(config), Arc::<Mutex<Vec<Seen>>>::default());

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use nova_harness::{self, Answer, Link, Node, Plan, Upstream, X, is, read_answer};
+use nova_testkit::{self, Answer, Link, Node, Plan, Upstream, X, is, read_answer};
 use serde_json::{Value, json};
 
 /// Values that are nowhere else in any test, so that finding one means that it leaked.
@@ -102,7 +102,7 @@ pub(crate) fn put(dir: &Path, name: &str, value: &str) {
 /// The destination of a credential, with a good certificate.
 pub(crate) fn upstream(node: &Node, name: &str) -> Upstream {
     let host = format!("{name}.test");
-    let who = nova_harness::issue(&node.web, &format!("spiffe://web/{name}"), &host);
+    let who = nova_testkit::issue(&node.web, &format!("spiffe://web/{name}"), &host);
     let address = match name {
         "echo" => format!("{}:9443", node.ip(91)),
         "audit" => format!("{}:9443", node.ip(92)),

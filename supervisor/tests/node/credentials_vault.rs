@@ -1,7 +1,7 @@
 //! Credentials in a store: the real Vault between its operator and the node.
 
-use nova_harness::vault::Vault;
-use nova_harness::{B, Node, Plan, Upstream, X, header, is, until};
+use nova_testkit::vault::Vault;
+use nova_testkit::{B, Node, Plan, Upstream, X, header, is, until};
 use serde_json::json;
 
 use crate::credentials_support::{ALL, answer, ask, get, plan, requests, rules, upstream};

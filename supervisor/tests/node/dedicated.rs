@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use memchr::memmem::Finder;
-use nova_harness::agent::Agent;
-use nova_harness::{Node, Plan, until};
+use nova_testkit::agent::Agent;
+use nova_testkit::{Node, Plan, until};
 use serde_json::json;
 
 use crate::svids;

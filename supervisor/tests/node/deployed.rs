@@ -65,7 +65,7 @@ fn after_boot(script: &str) -> String {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let output = Command::new("unshare")
         .args(["--mount", "--net", "--", "sh", "-euc", &format!("exec 2>&1\n{BOOT}{script}"), "sh"])
-        .arg(nova_harness::supervisor())
+        .arg(nova_testkit::supervisor())
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output();
     String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8")

@@ -3,11 +3,11 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::secure::{Host, TlsServer, speaks};
-use nova_harness::{
+use nova_supervisor::identity::DevCa;
+use nova_testkit::secure::{Host, TlsServer, speaks};
+use nova_testkit::{
     HTTPS, Link, Node, Plan, X, is, read_answer, read_answer_to, read_head, read_request, svids, until,
 };
-use nova_supervisor::identity::DevCa;
 
 const WRAPPED: u16 = 7443;
 const ENDLESS: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";

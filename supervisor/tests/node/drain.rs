@@ -4,9 +4,9 @@ use std::io::{ErrorKind, Read, Write};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use nova_harness::h2::{Event, GOAWAY, H2, NO_ERROR, find};
-use nova_harness::secure::{Host, TlsServer, speaks};
-use nova_harness::{
+use nova_testkit::h2::{Event, GOAWAY, H2, NO_ERROR, find};
+use nova_testkit::secure::{Host, TlsServer, speaks};
+use nova_testkit::{
     A, HTTPS, Link, Node, Plan, RAW, RULES, Upstream, X, is, issue, read_answer, read_head, read_request, until,
 };
 use serde_json::json;
@@ -45,7 +45,7 @@ fn a_slow_answer_finishes_whole_while_the_endpoint_drains_and_new_callers_find_n
     until("only the slow one is left", || node.open("service-a") == 1);
     until("new callers find nobody", || {
         node.call(Some(&x), HTTPS).is_err()
-            && nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err()
+            && nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err()
     });
     for _ in 0..3 {
         go.send(()).expect("the app waits");
@@ -78,7 +78,7 @@ fn at_a_rate(rate: u32) -> Plan {
 }
 
 fn plain(node: &Node) -> std::net::TcpStream {
-    nova_harness::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).expect("connected")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).expect("connected")
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn idle_connections_of_the_guest_do_not_hold_up_its_drain() {
     let mut tunnel = node.proxy(X);
     tunnel.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: x\r\n\r\n");
     read_head(&mut tunnel).expect("a tunnel whose requests are decided");
-    let _presence = node.guest(X).dial(5, nova_harness::token(X), "");
+    let _presence = node.guest(X).dial(5, nova_testkit::token(X), "");
     until("all are counted", || node.open("x") == 4);
     node.drain("x");
     idle.wait_closed();
@@ -139,10 +139,10 @@ fn idle_connections_of_the_guest_do_not_hold_up_its_drain() {
 fn what_outlasts_the_drain_is_cut_and_recorded() {
     let node = Node::start();
     node.guest(A).serve(|mut link, _| drop(link.rest()));
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     // A caller in the middle of its handshake holds nothing up either.
-    let mut handshake = nova_harness::dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+    let mut handshake = nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
     handshake.write_all(&[0x16]).expect("sent");
     until("both are counted", || node.open("service-a") == 2);
     node.edit_endpoint("service-a", json!({"drain_timeout_ms": 500}));
@@ -210,14 +210,14 @@ fn idle_connections_into_a_draining_guest_are_closed_at_once() {
     let mut caller = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
     assert_eq!(caller.ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
     // Something else that is open keeps the endpoint from ending.
-    let mut stream = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut stream = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     stream.write_all(b"x").expect("sent");
     until("both are counted", || node.open("service-a") == 2);
     let began = Instant::now();
     node.drain("service-a");
     until("the app sees the end", || ended.load(std::sync::atomic::Ordering::SeqCst) == 1);
     // Without a drain, idle connections expire after four seconds.
-    nova_harness::latency::report("closing idle connections", began.elapsed(), Duration::from_secs(3));
+    nova_testkit::latency::report("closing idle connections", began.elapsed(), Duration::from_secs(3));
     assert_eq!(node.stage("service-a").as_deref(), Some("draining"));
 }
 
@@ -249,11 +249,11 @@ fn a_reset_is_carried_as_a_reset_and_an_end_as_an_end_both_ways() {
         let _ = saw.lock().expect("no panic").send(end);
     });
     let call = |word: &[u8]| {
-        let mut tcp = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+        let mut tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
         tcp.write_all(word).expect("sent");
         tcp
     };
-    let next = || seen.recv_timeout(nova_harness::PATIENCE).expect("the app saw an end");
+    let next = || seen.recv_timeout(nova_testkit::PATIENCE).expect("the app saw an end");
     let caller = call(b"hello");
     until("it is carried", || node.open("service-a") == 1);
     resets(&caller);
@@ -296,7 +296,7 @@ fn a_guest_whose_endpoint_is_removed_reaches_nobody_from_then_on() {
     let mut tunnel = node.proxy(X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
     assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
-    let mut dependency = node.guest(X).dial(2, nova_harness::token(X), "dep.test:5432");
+    let mut dependency = node.guest(X).dial(2, nova_testkit::token(X), "dep.test:5432");
     for stream in [&mut tunnel, &mut dependency] {
         stream.send("ping");
         let mut back = [0; 4];
@@ -305,8 +305,8 @@ fn a_guest_whose_endpoint_is_removed_reaches_nobody_from_then_on() {
     let mut streams = streams_of_x(&node);
     let mut others = [
         node.proxy(X),
-        node.guest(X).dial(5, nova_harness::token(X), ""),
-        node.guest(X).dial(3, nova_harness::token(X), ""),
+        node.guest(X).dial(5, nova_testkit::token(X), ""),
+        node.guest(X).dial(3, nova_testkit::token(X), ""),
     ];
     until("all are counted", || node.open("x") == 8);
     node.remove_endpoint("x");
@@ -345,7 +345,7 @@ fn callers_of_an_endpoint_that_is_removed_are_cut_at_once() {
         while matches!(link.read(&mut byte), Ok(1)) && link.write_all(&byte).is_ok() {}
     });
     let x = node.svid("x");
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     raw.read_exact(&mut [0]).expect("an echo");
     let mut http = node.call(Some(&x), HTTPS).expect("connected");
@@ -358,7 +358,7 @@ fn callers_of_an_endpoint_that_is_removed_are_cut_at_once() {
     assert!(http.answer().is_err());
     while h2.event().is_ok() {}
     until("nothing is held", || node.endpoint("service-a").is_none());
-    until("nobody listens", || nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
+    until("nobody listens", || nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
 }
 
 #[test]
@@ -366,14 +366,14 @@ fn zero_drain_timeout_closes_connections() {
     let plan = Plan::default().edit_endpoint("*", json!({"drain_timeout_ms": 0}));
     let node = Node::with(Plan { log: "info", ..plan });
     node.guest(A).serve(|mut link, _| drop(link.rest()));
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     until("it is counted", || node.open("service-a") == 1);
     let began = Instant::now();
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     // The default timeout is ten seconds.
-    nova_harness::latency::report("drain without a timeout", began.elapsed(), Duration::from_secs(8));
+    nova_testkit::latency::report("drain without a timeout", began.elapsed(), Duration::from_secs(8));
     until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
@@ -411,7 +411,7 @@ fn streams_of_x(node: &Node) -> [H2<Link>; 2] {
     let mut tunnel = node.proxy(X);
     tunnel.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
     assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
-    let socket = node.guest(X).dial(4, nova_harness::token(X), "egress.sock");
+    let socket = node.guest(X).dial(4, nova_testkit::token(X), "egress.sock");
     [tunnel, socket].map(|link| {
         let mut h2 = H2::client(link);
         h2.headers(1, &to_api("GET", "/v1/slow"), true);
@@ -557,13 +557,13 @@ fn a_kept_connection_takes_one_last_request_when_the_supervisor_stops_and_says_t
 #[test]
 fn the_socket_of_a_guest_stays_until_its_relay_can_have_learned_of_the_end() {
     let node = Node::with(Plan { workers: 1, ..Plan::default() });
-    let socket = std::path::PathBuf::from(format!("{}_15001", nova_harness::socket_of(&node.dir, X).display()));
-    let mut presence = node.guest(X).dial(5, nova_harness::token(X), "");
+    let socket = std::path::PathBuf::from(format!("{}_15001", nova_testkit::socket_of(&node.dir, X).display()));
+    let mut presence = node.guest(X).dial(5, nova_testkit::token(X), "");
     // A connection is counted before its hello is read, and a presence that begins during the drain does not delay it. A round trip
     // on a later connection lets the only worker read the hello first.
     let mut later = node.proxy(X);
     later.send("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n");
-    assert_eq!(nova_harness::read_answer(&mut later).expect("a response").status, 403);
+    assert_eq!(nova_testkit::read_answer(&mut later).expect("a response").status, 403);
     drop(later);
     until("only the presence is open", || node.open("x") == 1);
     assert!(socket.exists());

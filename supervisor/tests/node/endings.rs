@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 use std::time::Duration;
 
-use nova_harness::h2::{CANCEL, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PROTOCOL_ERROR, RST_STREAM, frame, head};
-use nova_harness::{A, HTTPS, Node, Plan, RULES, Upstream, X, is, read_answer, read_head, read_request, rows, until};
+use nova_testkit::h2::{CANCEL, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PROTOCOL_ERROR, RST_STREAM, frame, head};
+use nova_testkit::{A, HTTPS, Node, Plan, RULES, Upstream, X, is, read_answer, read_head, read_request, rows, until};
 use serde_json::json;
 use socket2::SockRef;
 
@@ -143,7 +143,7 @@ fn a_call_that_is_cut_before_its_answer_says_what_cut_it() {
     let mut h2_reset = node.call_h2(&x, HTTPS);
     h2_reset.request(1, "GET", "/v1/orders/h2-reset");
     waits(3);
-    h2_reset.reset(1, nova_harness::h2::CANCEL);
+    h2_reset.reset(1, nova_testkit::h2::CANCEL);
     drop((gone, h2_gone));
     for path in ["gone", "h2-gone", "h2-reset"] {
         ends_with(&node, &format!("/v1/orders/{path}"), "aborted");
@@ -204,7 +204,7 @@ fn a_caller_that_leaves_in_the_middle_of_its_upload_is_no_fault_of_the_app() {
 fn a_stream_that_is_cut_at_once_is_told_from_one_that_is_malformed() {
     let node = Node::start();
     silent_app(&node);
-    let get = |path: &str| frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_harness::hpack_of(&head("GET", path)));
+    let get = |path: &str| frame(HEADERS, END_HEADERS | END_STREAM, 1, &nova_testkit::hpack_of(&head("GET", path)));
     let reset = frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
     // A fault of the whole connection: a PING is of eight bytes.
     let fault = frame(PING, 0, 0, &[0; 7]);
@@ -261,7 +261,7 @@ fn a_stream_of_another_length_than_announced_is_its_callers_fault() {
     silent_app(&node);
     let mut h2 = node.call_h2(&node.svid("x"), HTTPS);
     let post = |path| [&head("POST", path)[..], &[("content-length", "5")]].concat();
-    let headers = frame(HEADERS, END_HEADERS, 1, &nova_harness::hpack_of(&post("/v1/orders/at-once")));
+    let headers = frame(HEADERS, END_HEADERS, 1, &nova_testkit::hpack_of(&post("/v1/orders/at-once")));
     h2.bytes(&[headers, frame(DATA, END_STREAM, 1, b"hello and more")].concat());
     assert_eq!(h2.reply(1).reset, Some(PROTOCOL_ERROR));
     h2.headers(3, &post("/v1/orders/later"), false);
@@ -329,12 +329,12 @@ fn a_head_that_the_library_refuses_or_cannot_read_has_its_line() {
     let big = "x".repeat(8000);
     let mut h2 = node.call_h2(&x, HTTPS);
     let fields: Vec<_> = head("GET", "/v1/orders/1").into_iter().chain((0..9).map(|_| ("x", big.as_str()))).collect();
-    let block = nova_harness::hpack_of(&fields);
+    let block = nova_testkit::hpack_of(&fields);
     let (first, rest) = block.split_at(16_000);
     h2.send(HEADERS, END_STREAM, 1, first);
     let mut rest = rest.chunks(16_000).peekable();
     while let Some(piece) = rest.next() {
-        h2.send(nova_harness::h2::CONTINUATION, if rest.peek().is_none() { END_HEADERS } else { 0 }, 1, piece);
+        h2.send(nova_testkit::h2::CONTINUATION, if rest.peek().is_none() { END_HEADERS } else { 0 }, 1, piece);
     }
     assert_eq!(h2.reply(1).status(), 431);
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));

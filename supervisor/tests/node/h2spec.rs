@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use nova_harness::programs::installed;
-use nova_harness::{Node, Plan, RULES};
+use nova_testkit::programs::installed;
+use nova_testkit::{Node, Plan, RULES};
 
 const PLAIN: u16 = 8080;
 

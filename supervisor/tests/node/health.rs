@@ -6,15 +6,15 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_harness::endpoint::spec;
-use nova_harness::h2::{END_HEADERS, Event, H2, HEADERS};
-use nova_harness::{Guest, Link};
-use nova_policy::workloads::{Backend, HealthCheck, Mode, Port, PortTarget, PortTls, Protocol};
+use nova_model::{Backend, HealthCheck, Mode, Port, PortTarget, PortTls, Protocol};
 use nova_proto::ids::PortName;
 use nova_supervisor::dial;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::net::guest::LinkPorts;
 use nova_supervisor::reason::Reason;
+use nova_testkit::endpoint::spec;
+use nova_testkit::h2::{END_HEADERS, Event, H2, HEADERS};
+use nova_testkit::{Guest, Link};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -66,7 +66,7 @@ impl Stand {
     }
 
     fn check(&self) -> Result<(), Reason> {
-        self.check_within(nova_harness::PATIENCE)
+        self.check_within(nova_testkit::PATIENCE)
     }
 
     fn check_within(&self, timeout: Duration) -> Result<(), Reason> {
@@ -196,7 +196,7 @@ fn what_is_no_answer_of_the_health_service_is_no_health() {
         assert_eq!(stand.check(), Err(Reason::GuestRefused), "{shown}");
     }
     // Apps that speak something else, say nothing true, or are not there.
-    stand.guest.serve(nova_harness::polite);
+    stand.guest.serve(nova_testkit::polite);
     assert_eq!(stand.check(), Err(Reason::GuestRefused));
     stand.guest.serve(|mut link, _| link.send([0xff; 4096]));
     assert_eq!(stand.check(), Err(Reason::GuestRefused));
@@ -211,7 +211,7 @@ fn an_app_that_takes_its_time_is_not_waited_for() {
     let is_late = || {
         let began = Instant::now();
         let outcome = stand.check_within(deadline);
-        assert!(began.elapsed() < nova_harness::PATIENCE, "{:?}", began.elapsed());
+        assert!(began.elapsed() < nova_testkit::PATIENCE, "{:?}", began.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
     // Silent from the first byte, after its settings, and in the middle of an answer that never ends.
@@ -226,7 +226,7 @@ fn an_app_that_takes_its_time_is_not_waited_for() {
         let Ok(mut h2) = H2::server(link) else { return };
         while let Ok(event) = h2.event() {
             if let Event::Data { stream, end: true, .. } = event {
-                h2.send(HEADERS, END_HEADERS, stream, &nova_harness::hpack_of(OK));
+                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_of(OK));
             }
         }
     });
@@ -234,7 +234,7 @@ fn an_app_that_takes_its_time_is_not_waited_for() {
     // Frames without end are no answer either.
     stand.guest.serve(|link, _| {
         let Ok(mut h2) = H2::server(link) else { return };
-        while h2.try_bytes(&nova_harness::h2::frame(nova_harness::h2::PING, 0, 0, &[7; 8])).is_ok() {}
+        while h2.try_bytes(&nova_testkit::h2::frame(nova_testkit::h2::PING, 0, 0, &[7; 8])).is_ok() {}
     });
     assert_ne!(stand.check_within(deadline), Ok(()));
 }
@@ -243,7 +243,7 @@ fn an_app_that_takes_its_time_is_not_waited_for() {
 fn answers(stand: &Stand, answer: impl Into<Vec<u8>>, then: fn(Link)) {
     let answer = answer.into();
     stand.guest.serve(move |mut link, app| {
-        let Ok(request) = nova_harness::read_request(&mut link) else { return };
+        let Ok(request) = nova_testkit::read_request(&mut link) else { return };
         app.saw(&request);
         // Whoever has seen enough may be gone.
         let _ = link.write_all(&answer);
@@ -299,7 +299,7 @@ fn an_app_is_well_by_its_status_line_whatever_it_does_behind_it() {
 fn a_status_that_comes_in_pieces_is_waited_for() {
     let stand = Stand::asked_by_http(true);
     stand.guest.serve(|mut link, _| {
-        let Ok(_) = nova_harness::read_request(&mut link) else { return };
+        let Ok(_) = nova_testkit::read_request(&mut link) else { return };
         for byte in b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n" {
             if link.write_all(&[*byte]).is_err() {
                 return;
@@ -324,7 +324,7 @@ fn every_check_of_an_app_that_expects_a_proxy_header_begins_with_one() {
         stand.spec.workload.ports[0].proxy_v2 = true;
         stand.guest.serve(|mut link, app| {
             if takes_local_header(&mut link) {
-                nova_harness::polite(link, app);
+                nova_testkit::polite(link, app);
             }
         });
         assert_eq!(stand.check(), Ok(()), "HTTP");
@@ -340,13 +340,13 @@ fn every_check_of_an_app_that_expects_a_proxy_header_begins_with_one() {
             let _ = seen.lock().expect("no panic").send(takes_local_header(&mut link));
         });
         assert_eq!(stand.check(), Ok(()), "connecting");
-        assert_eq!(sees.recv_timeout(nova_harness::PATIENCE), Ok(true), "half_close {half_close}");
+        assert_eq!(sees.recv_timeout(nova_testkit::PATIENCE), Ok(true), "half_close {half_close}");
     }
 }
 
 /// What is asked of the muxer, up to its line feed; nothing if the caller has gone before.
 fn asked(stream: &mut UnixStream) -> String {
-    stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+    stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
     let (mut line, mut byte) = (String::new(), [0]);
     while !line.ends_with('\n') && matches!(stream.read(&mut byte), Ok(1)) {
         line.push(char::from(byte[0]));
@@ -392,5 +392,5 @@ fn a_guest_that_never_answers_is_asked_so_often_and_not_more_until_it_does() {
         let _ = stand.check_within(Duration::from_millis(5));
         muxer.accept().is_ok()
     };
-    nova_harness::until("it is asked again", asked_again);
+    nova_testkit::until("it is asked again", asked_again);
 }

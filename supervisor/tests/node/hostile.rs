@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_harness::{
+use nova_testkit::{
     A, B, HTTPS, Node, Plan, Upstream, X, hello, is, many_descriptors, read_answer, settles, token, until,
 };
 use serde_json::json;
@@ -44,7 +44,7 @@ impl Bystander {
         times.sort_unstable();
         let p99 = times[times.len() * 99 / 100];
         // Waiting for one of the hostile guest's slots would take ten seconds.
-        nova_harness::latency::report(&format!("p99 beside {what}"), p99, Duration::from_secs(9));
+        nova_testkit::latency::report(&format!("p99 beside {what}"), p99, Duration::from_secs(9));
     }
 }
 
@@ -203,7 +203,7 @@ fn a_stalled_reader_of_a_long_answer_costs_a_bounded_buffer() {
     for half_close in [true, false] {
         let node = Arc::new(Node::with(Plan { half_close, ..Plan::default() }));
         let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-            while let Ok(request) = nova_harness::read_request(&mut stream) {
+            while let Ok(request) = nova_testkit::read_request(&mut stream) {
                 let length = if request.starts_with("GET /big") { 50 * 1024 * 1024 } else { 2 };
                 let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
                 let piece = vec![b'.'; 64 * 1024];
@@ -256,11 +256,11 @@ fn an_app_that_does_not_accept_is_given_up_and_its_neighbour_serves() {
         })
         .collect();
     let mut tls =
-        nova_harness::Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&x)).expect("connected");
+        nova_testkit::Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&x)).expect("connected");
     assert_eq!(tls.ask("GET /anything HTTP/1.1\r\nHost: b\r\n\r\n").status, 200);
     drop(tls);
     assert!(
-        stuck.iter().all(|tls| nova_harness::latency::is_pending(tls.tcp())),
+        stuck.iter().all(|tls| nova_testkit::latency::is_pending(tls.tcp())),
         "the neighbour was served only after the stuck requests timed out"
     );
     for mut tls in stuck {
@@ -304,7 +304,7 @@ fn records_that_are_none_end_their_connection_only() {
 fn a_destination_that_answers_without_end_before_its_answer_is_given_up() {
     let node = Node::start();
     let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-        let _ = nova_harness::read_request(&mut stream);
+        let _ = nova_testkit::read_request(&mut stream);
         while stream.write_all(b"HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n").is_ok() {}
     });
     let mut link = node.proxy(X);
@@ -319,7 +319,7 @@ fn callers_beyond_the_cap_are_refused_and_recorded_with_their_address() {
     let x = node.svid("x");
     // Streams of bytes: nobody can say that nothing goes on over them.
     let raw =
-        || nova_harness::dial(&node.ip(99), &format!("{}:{}", node.ip(21), nova_harness::RAW)).expect("connected");
+        || nova_testkit::dial(&node.ip(99), &format!("{}:{}", node.ip(21), nova_testkit::RAW)).expect("connected");
     let held: Vec<_> = (0..8).map(|_| raw()).collect();
     until("the cap is reached", || node.open("service-a") == 8);
     let waiting: Vec<_> = (0..3).map(|_| raw()).collect();
@@ -342,7 +342,7 @@ fn silent_callers_are_let_go_after_the_deadline_of_a_handshake() {
     let node = Node::start();
     let mut silent = Vec::new();
     for n in 0..40 {
-        let mut tcp = nova_harness::dial(&node.ip(96 + n % 4), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+        let mut tcp = nova_testkit::dial(&node.ip(96 + n % 4), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
         tcp.write_all(&[0x16]).expect("sent");
         silent.push(tcp);
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_harness::{
+use nova_testkit::{
     A, B, HTTPS, Node, Plan, RULES, Shared, Tls, Upstream, X, hello, is, many_descriptors, muxer, read_answer, settles,
     socket_of, token, until,
 };
@@ -57,7 +57,7 @@ fn call_during_flood(node: &Node, before: usize) {
         let (most, made) = flood.join().expect("no panic");
         (busy, most, made)
     });
-    nova_harness::latency::report(
+    nova_testkit::latency::report(
         &format!("p99 beside {made} connections"),
         busy,
         (quiet * 2).max(quiet + Duration::from_millis(50)),
@@ -108,7 +108,7 @@ const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 /// The begin of TLS to a host of this name.
 fn client_hello(name: &str) -> Vec<u8> {
     let name = name.to_owned().try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(nova_harness::config(None), name).expect("a client");
+    let mut client = rustls::ClientConnection::new(nova_testkit::config(None), name).expect("a client");
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes).expect("writes to memory");
     bytes
@@ -118,7 +118,7 @@ fn client_hello(name: &str) -> Vec<u8> {
 fn retrying(node: &Node, came: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
-    let who = nova_harness::issue(&node.web, "spiffe://web/tcp", "tcp.test");
+    let who = nova_testkit::issue(&node.web, "spiffe://web/tcp", "tcp.test");
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(who.key_der().to_vec());
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
@@ -153,7 +153,7 @@ fn a_second_hello_must_name_the_tunnels_host_as_the_first_one() {
     let tunnel = || {
         let mut link = node.proxy(X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
         link
     };
     let evil = [&CHANGE_CIPHER_SPEC[..], &client_hello("evil.test")].concat();
@@ -176,7 +176,7 @@ fn a_second_hello_must_name_the_tunnels_host_as_the_first_one() {
     let came = || String::from_utf8_lossy(&came.lock().expect("no panic")).into_owned();
     assert!(came().contains("tcp.test") && !came().contains("evil.test"));
     // A client that means it is served.
-    let client = rustls::ClientConnection::new(nova_harness::config(None), "tcp.test".try_into().expect("a name"));
+    let client = rustls::ClientConnection::new(nova_testkit::config(None), "tcp.test".try_into().expect("a name"));
     let mut tls = rustls::StreamOwned::new(client.expect("a client"), tunnel());
     tls.write_all(b"x").and_then(|()| tls.flush()).expect("sent");
     let mut back = [0];

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::{A, Node, Plan, RULES, Tls, Upstream, X, hello, is, read_answer, rows, svids, token, until};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, Issued};
+use nova_testkit::{A, Node, Plan, RULES, Tls, Upstream, X, hello, is, read_answer, rows, svids, token, until};
 use serde_json::json;
 
 #[test]
@@ -78,7 +78,7 @@ fn a_token_of_another_boot_or_guest_is_refused_and_recorded() {
 fn another_uid_at_the_guests_socket_is_refused() {
     assert!(rustix::process::getuid().is_root(), "this test needs root");
     let node = Node::start();
-    let socket = nova_harness::socket_of(&node.dir, X);
+    let socket = nova_testkit::socket_of(&node.dir, X);
     let bound = socket.with_file_name("v.sock_15001");
     for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(X), &bound] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777)).expect("ours");
@@ -87,7 +87,7 @@ fn another_uid_at_the_guests_socket_is_refused() {
         let nobody = rustix::process::Uid::from_raw(65_534);
         rustix::thread::set_thread_res_uid(nobody, nobody, nobody).expect("this thread only");
         let mut stream = std::os::unix::net::UnixStream::connect(bound).expect("the path is open to all");
-        stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+        stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
         let _ = stream.write_all(&hello(1, false, token(X), ""));
         let _ = stream.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         stream.read(&mut [0; 16]).ok().filter(|read| *read > 0)
@@ -104,7 +104,7 @@ fn a_lost_guest_is_suspended_and_its_next_generation_gets_a_socket_of_its_own() 
     presence.finish();
     drop(presence);
     until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
-    assert!(node.call(Some(&node.svid("x")), nova_harness::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
     node.edit_endpoint("service-a", json!({"generation": 2}));
     node.wait_serving(&["service-a"]);
     // The old generation's acceptor must not have taken the new one's socket with it.
@@ -112,7 +112,7 @@ fn a_lost_guest_is_suspended_and_its_next_generation_gets_a_socket_of_its_own() 
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(read_answer(&mut link).expect("an answer").status, 403);
     let answer = node
-        .call(Some(&node.svid("x")), nova_harness::HTTPS)
+        .call(Some(&node.svid("x")), nova_testkit::HTTPS)
         .expect("connected")
         .ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(answer.status, 200);
@@ -138,14 +138,14 @@ fn a_lost_guest_whose_relay_is_back_serves_again_and_nobody_else_brings_it_back(
     let _back = node.guest(A).dial(5, token(A), "");
     node.wait_serving(&["service-a"]);
     let x = node.svid("x");
-    assert_eq!(node.call(Some(&x), nova_harness::HTTPS).expect("connected").ask(ORDER).status, 200);
+    assert_eq!(node.call(Some(&x), nova_testkit::HTTPS).expect("connected").ask(ORDER).status, 200);
 }
 
 #[test]
 fn a_muxer_that_ends_before_its_presence_is_there_is_a_lost_guest() {
     let node = Node::start();
     for (pod, workload) in [(A, "service-a"), (X, "x")] {
-        let socket = nova_harness::socket_of(&node.dir, pod);
+        let socket = nova_testkit::socket_of(&node.dir, pod);
         std::fs::remove_file(&socket).expect("the muxer's");
         // What a killed one leaves: a path on which nobody listens.
         drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));
@@ -153,7 +153,7 @@ fn a_muxer_that_ends_before_its_presence_is_there_is_a_lost_guest() {
             node.endpoint(workload).is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost")
         });
     }
-    assert!(node.call(Some(&node.svid("x")), nova_harness::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
 }
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -168,7 +168,7 @@ fn endpoints_that_name_no_trust_domain_are_served_in_that_of_the_node() {
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
     assert!(is(&line, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]), "{line}");
     // The name that stood for it is nobody's.
-    assert!(node.call(Some(&node.svid("x")), nova_harness::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
 }
 
 /// SVIDs as files, and apps that are looked at often.
@@ -181,7 +181,7 @@ fn with_files() -> Node {
 
 /// What the workload at `NET.n` presents to `who`.
 fn presented(node: &Node, n: u8, who: &Issued) -> Option<Vec<u8>> {
-    let address = format!("{}:{}", node.ip(n), nova_harness::HTTPS);
+    let address = format!("{}:{}", node.ip(n), nova_testkit::HTTPS);
     Tls::connect(&node.ip(99), &address, Some(who)).ok().map(|tls| tls.server_certificate().to_vec())
 }
 
@@ -256,7 +256,7 @@ fn a_pair_that_cannot_be_used_is_named_and_holds_up_no_other_and_no_new_ca() {
     let other = DevCa::generate().expect("a CA");
     let caller = svids::of(&other, "x");
     let ask = || {
-        node.call(Some(&caller), nova_harness::HTTPS)
+        node.call(Some(&caller), nova_testkit::HTTPS)
             .and_then(|mut tls| tls.write_all(ORDER.as_bytes()).and_then(|()| tls.answer()))
     };
     assert!(ask().is_err(), "nobody knows its CA yet");

@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::{A, HTTPS, Node, Plan, RAW, Tls, in_time, is, issue, read_answer, read_head, read_request, until};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::Issued;
 use nova_supervisor::protocol::framing::{Exchange, Limits};
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, Tls, in_time, is, issue, read_answer, read_head, read_request, until};
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
@@ -232,12 +232,12 @@ fn the_raw_port_is_open_to_its_range_only_and_keeps_half_close() {
             }
         });
         let to = format!("{}:{RAW}", node.ip(21));
-        let refused = nova_harness::dial(&node.ip(50), &to).and_then(|mut tcp| {
+        let refused = nova_testkit::dial(&node.ip(50), &to).and_then(|mut tcp| {
             tcp.write_all(b"hello")?;
             tcp.read(&mut [0; 8])
         });
         assert!(!matches!(refused, Ok(1..)), "{refused:?}");
-        let mut tcp = nova_harness::dial(&node.ip(99), &to).expect("connected");
+        let mut tcp = nova_testkit::dial(&node.ip(99), &to).expect("connected");
         tcp.write_all(&vec![b'x'; 300_000]).expect("sent");
         tcp.shutdown(Shutdown::Write).expect("ended");
         let mut answer = String::new();
@@ -279,7 +279,7 @@ fn an_answer_that_is_not_one_message_becomes_502_and_its_connection_is_not_used_
         let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
         let answer = tls.ask(ORDER);
         assert_eq!(answer.status, 502, "{bad:?}: {answer:?}");
-        node.guest(A).serve(nova_harness::polite);
+        node.guest(A).serve(nova_testkit::polite);
         let answer = tls.ask(ORDER);
         assert!(answer.status == 200 && answer.text().starts_with("GET "), "after {bad:?}: {answer:?}");
     }
@@ -317,10 +317,10 @@ fn a_refusal_that_overtakes_its_request_ends_its_connection_and_says_so() {
     let x = node.svid("x");
     node.guest(A).serve(|mut link, app| {
         // Answers as soon as the head is there, and reads the rest as whatever it is.
-        let Ok(head) = nova_harness::read_head(&mut link) else { return };
+        let Ok(head) = nova_testkit::read_head(&mut link) else { return };
         app.saw(&head);
         link.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\nearly");
-        while let Ok(next) = nova_harness::read_head(&mut link) {
+        while let Ok(next) = nova_testkit::read_head(&mut link) {
             let is_fresh = next.starts_with("GET ") || next.starts_with("POST ");
             app.saw(&if is_fresh { next } else { format!("SMUGGLED {next}") });
             link.send(format!(
@@ -352,7 +352,7 @@ fn an_app_that_says_yes_before_the_end_of_an_upload_gets_all_of_it() {
     const LENGTH: usize = 2_000_000;
     let node = Node::start();
     node.guest(A).serve(|mut link, app| {
-        let Ok(_) = nova_harness::read_head(&mut link) else { return };
+        let Ok(_) = nova_testkit::read_head(&mut link) else { return };
         link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 5\r\n\r\nearly");
         let mut body = vec![0; LENGTH];
         let outcome = link.read_exact(&mut body);
@@ -393,7 +393,7 @@ fn what_http_allows_passes_unchanged() {
     });
     let get = |target: &str| format!("GET /v1/orders/{target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     tls.send("HEAD /v1/orders/head HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-    let head = nova_harness::read_answer_to(&mut tls, true).expect("an answer");
+    let head = nova_testkit::read_answer_to(&mut tls, true).expect("an answer");
     assert_eq!((head.status, head.header("content-length").as_deref()), (200, Some("1234")));
     assert_eq!(tls.ask(get("204")).status, 204);
     let not_modified = tls.ask(get("304"));
@@ -426,7 +426,7 @@ fn big_bodies_pass_both_ways_and_continue_is_asked_for() {
             body.len()
         ));
         let interim = in_time("100-continue", move || {
-            let head = nova_harness::read_head(&mut tls).expect("an interim answer");
+            let head = nova_testkit::read_head(&mut tls).expect("an interim answer");
             (head, tls)
         });
         assert!(interim.0.starts_with("HTTP/1.1 100"), "{}", interim.0);

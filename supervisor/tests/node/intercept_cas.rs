@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nova_harness::{B, Link, Node, Plan, X, is, rows, until};
+use nova_testkit::{B, Link, Node, Plan, X, is, rows, until};
 use serde_json::json;
 
 use crate::intercept_support::{

@@ -3,8 +3,8 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use nova_harness::{self, Answer, Link, Node, Plan, Upstream, X, issue, read_answer, token};
 use nova_supervisor::identity::DevCa;
+use nova_testkit::{self, Answer, Link, Node, Plan, Upstream, X, issue, read_answer, token};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
@@ -83,7 +83,7 @@ pub(crate) fn tunnel(node: &Node, host: &str, port: u16) -> Link {
 pub(crate) fn tunnel_of(node: &Node, pod: &str, host: &str, port: u16) -> Link {
     let mut link = node.proxy(pod);
     link.send(format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
-    assert_eq!(nova_harness::read_answer_to(&mut link, true).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_answer_to(&mut link, true).expect("an answer").status, 200);
     link
 }
 

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use nova_harness::h2::{DATA, END_HEADERS, HEADERS, frame};
-use nova_harness::{A, HTTPS, Node, Plan, RAW, Tls, hpack_of, is, read_request, rows, until};
+use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, frame};
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, Tls, hpack_of, is, read_request, rows, until};
 use serde_json::json;
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
@@ -17,7 +17,7 @@ fn limited(limits: &str) -> Plan {
 
 /// A TLS client that stops after the first byte.
 fn silent(node: &Node, from: u8) -> TcpStream {
-    let mut tcp = nova_harness::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+    let mut tcp = nova_testkit::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
     tcp.write_all(&[0x16]).expect("sent");
     tcp
 }
@@ -25,8 +25,8 @@ fn silent(node: &Node, from: u8) -> TcpStream {
 /// A whole ClientHello, and nothing after it.
 fn stalled(node: &Node, from: u8) -> TcpStream {
     let name = "service-a.t.nova".try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(nova_harness::config(None), name).expect("a client");
-    let mut tcp = nova_harness::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+    let mut client = rustls::ClientConnection::new(nova_testkit::config(None), name).expect("a client");
+    let mut tcp = nova_testkit::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
     client.write_tls(&mut tcp).expect("sent");
     tcp
 }
@@ -41,7 +41,7 @@ fn callers_who_say_nothing_or_stop_half_way_hold_no_place_for_a_handshake_from_a
     until("all are counted", || node.open("service-a") == 100);
     let mut tls = Tls::connect(&node.ip(98), &format!("{}:{HTTPS}", node.ip(21)), Some(&x)).expect("connected");
     assert_eq!(tls.ask(ORDER).status, 200);
-    assert!(silent.iter().all(nova_harness::latency::is_pending), "the client was served only after others timed out");
+    assert!(silent.iter().all(nova_testkit::latency::is_pending), "the client was served only after others timed out");
     drop((silent, stalled, tls));
     until("the places are free again", || node.open("service-a") == 0);
     assert_eq!(node.call(Some(&x), HTTPS).expect("connected").ask(ORDER).status, 200);
@@ -60,7 +60,7 @@ fn a_hundred_callers_share_one_place_for_handshakes_and_all_are_served() {
 }
 
 /// Sends back what comes, as it comes, until the other side ends.
-fn echo(mut link: nova_harness::Link) {
+fn echo(mut link: nova_testkit::Link) {
     let mut buffer = [0; 16 * 1024];
     while let Ok(read @ 1..) = link.read(&mut buffer) {
         if link.write_all(&buffer[..read]).is_err() {
@@ -71,7 +71,7 @@ fn echo(mut link: nova_harness::Link) {
 }
 
 fn raw(node: &Node) -> TcpStream {
-    nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected")
 }
 
 fn says(tcp: &mut TcpStream, word: &[u8]) {
@@ -106,14 +106,14 @@ fn a_guests_connections_far_above_its_rate_are_refused() {
     // The presence connection of a guest gives its turn back.
     let presence: Vec<_> = (1..=5)
         .map(|n| {
-            let link = node.guest(nova_harness::X).dial(5, nova_harness::token(nova_harness::X), "");
+            let link = node.guest(nova_testkit::X).dial(5, nova_testkit::token(nova_testkit::X), "");
             until("it is there", || node.open("x") == n);
             link
         })
         .collect();
     until("the last one was heard as well", || node.ask(&json!({"op": "ready"})).is_some());
     // One now, one a second, and the others later than anybody waits.
-    let links: Vec<_> = (0..30).map(|_| node.proxy(nova_harness::X)).collect();
+    let links: Vec<_> = (0..30).map(|_| node.proxy(nova_testkit::X)).collect();
     let is_late = |line: &serde_json::Value| is(line, &[("reason", "limit_rate")]);
     until("some are refused", || node.audit().iter().any(is_late));
     let refused = node.audit().into_iter().find(is_late).expect("a line");
@@ -126,7 +126,7 @@ fn a_guests_connections_far_above_its_rate_are_refused() {
 fn a_guests_connections_are_counted_before_they_say_anything() {
     let limits = json!({"limits": {"max_connections": 40, "connections_per_second": 1}});
     let node = Node::with(Plan::default().edit_endpoint("x", limits));
-    let silent: Vec<_> = (0..30).map(|_| node.guest(nova_harness::X).connect()).collect();
+    let silent: Vec<_> = (0..30).map(|_| node.guest(nova_testkit::X).connect()).collect();
     let is_refused =
         |line: &serde_json::Value| is(line, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")]);
     until("some are refused", || node.audit().iter().any(is_refused));
@@ -220,7 +220,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
         scope.spawn(|| {
             let mut held = Vec::new();
             while going() {
-                held.push(nova_harness::dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))));
+                held.push(nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))));
                 held.truncate(60);
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -230,7 +230,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         busy
     });
-    nova_harness::latency::report(
+    nova_testkit::latency::report(
         "p99 beside a saturated endpoint",
         busy,
         (quiet * 2).max(quiet + Duration::from_millis(20)),
@@ -239,7 +239,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
 
 #[test]
 fn serves_neighbour_of_saturated_endpoint() {
-    let rules = nova_harness::RULES.to_owned()
+    let rules = nova_testkit::RULES.to_owned()
         + "  - id: x-to-b\n    tenant: t\n    from: {workload: x}\n    to: {workload: b, port: https}\n    http: {methods: [GET], paths: ['/**']}\n";
     let limits = "{max_connections: 40, max_handshakes: 8, bytes_per_second: 1000000, connections_per_second: 50}";
     let node = Node::with(Plan { rules, ..limited(limits) });
@@ -329,7 +329,7 @@ fn a_stream_of_http2_that_stands_still_is_answered_408_and_its_connection_goes_o
         _ => drop(link.rest()),
     });
     let mut h2 = node.call_h2(&node.svid("x"), HTTPS);
-    let mut fields = nova_harness::h2::head("POST", "/v1/orders/42");
+    let mut fields = nova_testkit::h2::head("POST", "/v1/orders/42");
     fields.push(("content-length", "10"));
     // At once: the time for the body runs from here.
     h2.bytes(&[frame(HEADERS, END_HEADERS, 1, &hpack_of(&fields)), frame(DATA, 0, 1, b"hel")].concat());
@@ -348,7 +348,7 @@ fn single_bytes_do_not_keep_a_body_alive() {
     // A byte every two seconds is half of what must come.
     let began = Instant::now();
     let closed = loop {
-        if tls.write_all(b"x").is_err() || began.elapsed() > nova_harness::PATIENCE {
+        if tls.write_all(b"x").is_err() || began.elapsed() > nova_testkit::PATIENCE {
             break began.elapsed();
         }
         if node.audit().iter().any(|line| is(line, &[("reason", "body_timeout")])) {
@@ -356,7 +356,7 @@ fn single_bytes_do_not_keep_a_body_alive() {
         }
         std::thread::sleep(Duration::from_secs(2));
     };
-    assert!(closed < nova_harness::PATIENCE);
+    assert!(closed < nova_testkit::PATIENCE);
     node.audited_once(|line| is(line, &[("reason", "body_timeout")]));
 }
 
@@ -383,7 +383,7 @@ fn an_answer_that_stands_still_is_cut_and_is_the_apps_fault() {
 #[test]
 fn a_connection_at_its_lifetime_is_decided_again_and_stays_on_a_yes() {
     let node = Node::with(limited("{max_lifetime_ms: 200}"));
-    node.guest(A).serve(|link, app| if link.target == "15432" { echo(link) } else { nova_harness::polite(link, app) });
+    node.guest(A).serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::polite(link, app) });
     let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
     assert_eq!(tls.ask(ORDER).status, 200);
     let mut stream = raw(&node);
@@ -429,12 +429,12 @@ fn no_endpoint_takes_anothers_share_of_the_processes_connections() {
     let greedy: Vec<_> = (0..64).map(|_| raw(&node)).collect();
     until("all are counted", || node.open("service-a") == 64);
     assert_eq!(counts()["shared_open"], 48);
-    let one_more = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21)));
+    let one_more = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21)));
     let refused = node.audited_once(|line| is(line, &[("reason", "limit_process"), ("workload", "service-a")]));
     assert!(refused["duration_us"].as_u64() > Some(9_000_000), "it has waited for a place: {refused}");
     // The quiet ones have what is theirs.
     let quiet: Vec<_> = (0..16)
-        .map(|_| nova_harness::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
+        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
         .collect();
     until("all are counted", || node.open("b") == 16);
     drop((greedy, one_more));

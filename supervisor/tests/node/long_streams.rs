@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_harness::{Link, Node, PATIENCE, Plan, RULES, Upstream, X, is, rows};
+use nova_testkit::{Link, Node, PATIENCE, Plan, RULES, Upstream, X, is, rows};
 use rustls::ClientConnection;
 use serde_json::Value;
 
@@ -49,7 +49,7 @@ fn read_long(link: &mut Link) -> usize {
 fn tunnel(node: &Node) -> Link {
     let mut link = node.proxy(X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
     link
 }
 
@@ -159,7 +159,7 @@ const TRIES: usize = 20;
 #[test]
 fn a_server_that_answers_a_long_upload_early_and_closes_is_heard() {
     const ANSWER: &[u8] = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n";
-    let client = ClientConnection::new(nova_harness::config(None), "tcp.test".try_into().expect("a name"));
+    let client = ClientConnection::new(nova_testkit::config(None), "tcp.test".try_into().expect("a name"));
     let mut hello = Vec::new();
     client.expect("a client").write_tls(&mut hello).expect("a ClientHello");
     // A record of TLS that may follow a ClientHello before its answer.

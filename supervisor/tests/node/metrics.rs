@@ -3,13 +3,13 @@
 use std::io::Read;
 use std::process::Command;
 
-use nova_harness::{HTTPS, Node, Plan, RAW, until};
+use nova_testkit::{HTTPS, Node, Plan, RAW, until};
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 /// As an operator reads them.
 fn metrics(node: &Node) -> String {
-    let mut command = Command::new(nova_harness::supervisor());
+    let mut command = Command::new(nova_testkit::supervisor());
     command.arg("metrics").arg("--socket").arg(node.dir.path().join("admin.sock"));
     let output = command.output().expect("it runs");
     assert!(output.status.success(), "{output:?}");
@@ -21,7 +21,7 @@ fn calls_are_counted_however_many_of_them_have_lines() {
     let node = Node::with(Plan { audit: "denials_per_second = 2", ..Plan::default() });
     for _ in 0..50 {
         // Reset, sometimes before it is seen to be connected, or closed without a byte.
-        let refused = nova_harness::dial(&node.ip(50), &format!("{}:{RAW}", node.ip(21)));
+        let refused = nova_testkit::dial(&node.ip(50), &format!("{}:{RAW}", node.ip(21)));
         assert!(!matches!(refused.and_then(|mut refused| refused.read(&mut [0; 1])), Ok(1)));
     }
     let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::Mutex;
 
-use nova_harness::{A, HTTPS, Node, Plan, RAW, RULES, Upstream, X, is, read_answer, read_head, read_request, until};
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, RULES, Upstream, X, is, read_answer, read_head, read_request, until};
 use serde_json::{Value, json};
 
 /// A piece of a chunked answer.
@@ -60,7 +60,7 @@ fn past_expiry_and_grace_new_calls_are_refused_and_open_ones_stay() {
     let mut busy = node.call(Some(&x), HTTPS).expect("connected");
     busy.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert!(read_head(&mut busy).expect("a head").starts_with("HTTP/1.1 200"));
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     let mut download = node.proxy(X);
     download.send("GET http://plain.test:8080/long HTTP/1.1\r\nHost: plain.test\r\n\r\n");
     assert!(read_head(&mut download).expect("a head").starts_with("HTTP/1.1 200"));
@@ -116,7 +116,7 @@ fn past_expiry_and_grace_new_calls_are_refused_and_open_ones_stay() {
 }
 
 fn raw_is_served(node: &Node) -> bool {
-    let raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21)));
+    let raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21)));
     raw.and_then(|mut raw| {
         raw.write_all(b"x")?;
         raw.read_exact(&mut [0])

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use nova_harness::h2::{DATA, END_STREAM, Event, Frame, GOAWAY, H2, HEADERS, NO_ERROR, WINDOW_UPDATE, frame};
-use nova_harness::secure::{Host, TlsServer, speaks};
-use nova_harness::{Link, Node, X, is, issue, read_answer, read_head};
+use nova_testkit::h2::{DATA, END_STREAM, Event, Frame, GOAWAY, H2, HEADERS, NO_ERROR, WINDOW_UPDATE, frame};
+use nova_testkit::secure::{Host, TlsServer, speaks};
+use nova_testkit::{Link, Node, X, is, issue, read_answer, read_head};
 
 /// Speaks HTTP/2 as `api.test`; `answer` gets the path of each request.
 fn host(node: &Node, answer: impl Fn(&mut H2<TlsServer>, u32, &str) + Send + Sync + 'static) -> Host {
@@ -14,7 +14,7 @@ fn host(node: &Node, answer: impl Fn(&mut H2<TlsServer>, u32, &str) + Send + Syn
         let Ok(mut h2) = H2::server(tls) else { return };
         while let Ok(event) = h2.event() {
             if let Event::Headers { stream, fields, .. } = event {
-                let path = nova_harness::h2::find(&fields, ":path").expect("a path").to_owned();
+                let path = nova_testkit::h2::find(&fields, ":path").expect("a path").to_owned();
                 answer(&mut h2, stream, &path);
             }
         }
@@ -160,7 +160,7 @@ fn an_upload_that_its_host_has_answered_unread_keeps_no_connection() {
     link.send(request("POST", "upload", 200_000).replace(": 200000", ": 5000000"));
     assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
     drop(link);
-    nova_harness::settles(&node, before);
+    nova_testkit::settles(&node, before);
 }
 
 #[test]

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use nova_harness::secure::{Host, Leaf, dns, speaks};
-use nova_harness::{Link, Node, PATIENCE, Plan, RULES, Shared, Upstream, X, is, issue, read_answer, rows, until};
 use nova_supervisor::identity::DevCa;
+use nova_testkit::secure::{Host, Leaf, dns, speaks};
+use nova_testkit::{Link, Node, PATIENCE, Plan, RULES, Shared, Upstream, X, is, issue, read_answer, rows, until};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ impl Parent {
         *script.lock().expect("no panic") = CARRY.to_vec();
         let (seen, says, to) = (Arc::clone(&heads), Arc::clone(&script), to.to_owned());
         let upstream = Upstream::start(address, move |mut stream| {
-            let Ok(head) = nova_harness::read_head(&mut stream) else { return };
+            let Ok(head) = nova_testkit::read_head(&mut stream) else { return };
             seen.lock().expect("no panic").push(head);
             let answer = says.lock().expect("no panic").clone();
             let _ = stream.write_all(&answer);
@@ -87,14 +87,14 @@ fn put_login(path: &std::path::Path, text: &str) {
     fs::rename(beside, path).expect("renamed");
 }
 
-fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
+fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
     link.send(request);
     read_answer(link).expect("an answer")
 }
 
 const API: &str = "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n";
 
-fn record(node: &Node, answer: &nova_harness::Answer) -> Value {
+fn record(node: &Node, answer: &nova_testkit::Answer) -> Value {
     let id = answer.decision_id();
     node.audited_once(|line| is(line, &[("direction", "egress"), ("kind", "request"), ("decision_id", &id)]))
 }
@@ -209,7 +209,7 @@ fn names_go_to_the_nodes_parent_unresolved_and_literals_pass_the_guard() {
     let dep = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
         let _ = stream.write_all(b"direct");
     });
-    let mut tunnel = node.guest(X).dial(2, nova_harness::token(X), "dep.test:5432");
+    let mut tunnel = node.guest(X).dial(2, nova_testkit::token(X), "dep.test:5432");
     let mut word = [0; 6];
     tunnel.read_exact(&mut word).expect("the server speaks first");
     assert_eq!((&word, dep.accepted(), parent.upstream.accepted()), (b"direct", 1, 1));
@@ -217,7 +217,7 @@ fn names_go_to_the_nodes_parent_unresolved_and_literals_pass_the_guard() {
     parent.says(b"HTTP/1.1 200 OK\r\n\r\nhello from the server\n");
     let mut tunnel = node.proxy(X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_harness::read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
     let mut word = [0; 22];
     tunnel.read_exact(&mut word).expect("what followed the head");
     assert_eq!(&word, b"hello from the server\n");
@@ -245,7 +245,7 @@ fn a_parent_in_tls_is_believed_by_its_own_ca_only() {
     let proxy = Host::start(&format!("{}:3129", node.ip(60)), named(&stranger, "proxy.test"), {
         let (heads, address) = (Arc::clone(&heads), address.clone());
         move |_, mut tls| {
-            let Ok(head) = nova_harness::read_head(&mut tls) else { return };
+            let Ok(head) = nova_testkit::read_head(&mut tls) else { return };
             heads.lock().expect("no panic").push(head);
             let _ = tls.write_all(CARRY);
             pump(tls, &address);
@@ -334,7 +334,7 @@ fn a_rule_with_a_parent_that_the_node_does_not_have_goes_nowhere() {
 /// TLS of an app, through what it was given of a tunnel.
 fn app_tls(link: Link, name: &str) -> std::io::Result<StreamOwned<ClientConnection, Link>> {
     let name = ServerName::try_from(name.to_owned()).expect("a name");
-    let client = ClientConnection::new(nova_harness::config(None), name).expect("a client");
+    let client = ClientConnection::new(nova_testkit::config(None), name).expect("a client");
     let mut tls = StreamOwned::new(client, link);
     while tls.conn.is_handshaking() {
         tls.conn.complete_io(&mut tls.sock)?;
@@ -346,7 +346,7 @@ fn app_tls(link: Link, name: &str) -> std::io::Result<StreamOwned<ClientConnecti
 fn tunnels(node: &Node) -> [(String, Link); 2] {
     let mut connect = node.proxy(X);
     connect.send("CONNECT tls.test:9443 HTTP/1.1\r\nHost: tls.test:9443\r\n\r\n");
-    let head = nova_harness::read_head(&mut connect).expect("an answer");
+    let head = nova_testkit::read_head(&mut connect).expect("an answer");
     let mut socks = node.proxy(X);
     socks.send([5, 1, 0]);
     socks.send([&[5, 1, 0, 3, 8][..], b"tls.test", &9443_u16.to_be_bytes()].concat());
@@ -404,7 +404,7 @@ fn names_below_a_wildcard_are_bounded_on_their_way_through_a_parent_as_well() {
         let request = format!("CONNECT {name}.wide.test:443 HTTP/1.1\r\nHost: x\r\n\r\n");
         let mut link = node.proxy(X);
         link.send(request);
-        nova_harness::read_answer_to(&mut link, true).expect("an answer").status
+        nova_testkit::read_answer_to(&mut link, true).expect("an answer").status
     };
     for (name, detail) in
         [("a.b.c.d".to_owned(), "name_labels"), (["x".repeat(60), "y".repeat(60)].join("."), "name_length")]

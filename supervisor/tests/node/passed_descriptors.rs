@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::Pid;
 use nova_daemon::sys::Socket;
-use nova_harness::{B, Node, Upstream, X, in_time, kernel, read_answer, until};
+use nova_testkit::{B, Node, Upstream, X, in_time, kernel, read_answer, until};
 use socket2::SockRef;
 
 /// Sends `data` with a TCP socket that lingers for an hour, or until the returned peer is dropped.
@@ -70,7 +70,7 @@ fn lingering_descriptors_block_no_thread() {
         let attacks = while_stopped(&node, attacks);
         // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
         for (stream, _peer) in &attacks {
-            stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+            stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
             let ended = std::io::copy(&mut &*stream, &mut std::io::sink());
             assert!(
                 ended.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),

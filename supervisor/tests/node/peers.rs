@@ -5,10 +5,10 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_harness::h2::{Event, NO_ERROR};
-use nova_harness::{A, HTTPS, Node, Plan, RULES, Tls, dial, is, issue, read_request, rows, until};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, Issued};
+use nova_testkit::h2::{Event, NO_ERROR};
+use nova_testkit::{A, HTTPS, Node, Plan, RULES, Tls, dial, is, issue, read_request, rows, until};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde_json::json;
@@ -295,10 +295,10 @@ fn named(ca: &DevCa, dns: &[&str], cn: &str) -> (Vec<CertificateDer<'static>>, K
 fn call_as(
     node: &Node,
     (chain, key): (Vec<CertificateDer<'static>>, KeyPair),
-) -> std::io::Result<nova_harness::Answer> {
+) -> std::io::Result<nova_testkit::Answer> {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let tcp = dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
-    let mut tls = Tls::over(tcp, nova_harness::config_with(chain, key), "service-a.t.nova")?;
+    let mut tls = Tls::over(tcp, nova_testkit::config_with(chain, key), "service-a.t.nova")?;
     tls.write_all(ORDER.as_bytes())?;
     tls.answer()
 }
@@ -324,14 +324,14 @@ fn a_partner_without_spiffe_is_known_by_the_names_that_rules_ask_for_and_by_no_o
     assert_eq!(call_as(&node, named(&node.partner, &["gw.partner.example"], "a;\"b")).expect("answered").status, 200);
     assert_eq!(call_as(&node, named(&node.partner, &[], "gw-7")).expect("answered").status, 200);
     let seen = node.guest(A).app.seen();
-    let header = |request: &String| nova_harness::header(request, "x-forwarded-client-cert").expect("set by us");
+    let header = |request: &String| nova_testkit::header(request, "x-forwarded-client-cert").expect("set by us");
     let (first, second) = (header(&seen[0]), header(&seen[1]));
     assert!(first.starts_with("By=spiffe://dev.invalid/t/t/w/service-a;Hash="), "{first}");
     assert!(first.ends_with(r#";Subject="CN=a\\;\\\"b,O=Partner";DNS=gw.partner.example"#), "{first}");
     assert!(second.ends_with(r#";Subject="CN=gw-7,O=Partner""#), "{second}");
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("rule", "by-cn")]));
     assert!(is(&line, &[("peer", "cn:gw-7"), ("peer_ca", "partner-ca")]), "{line}");
-    assert_eq!(nova_harness::input_of(&line)["peer_cn"], "gw-7", "{line}");
+    assert_eq!(nova_testkit::input_of(&line)["peer_cn"], "gw-7", "{line}");
 }
 
 #[test]

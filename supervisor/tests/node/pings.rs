@@ -4,9 +4,9 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_harness::unshared::inside_with_loopback as inside;
-use nova_harness::{B, Link, Node, Plan, RULES, X, is, token, until};
 use nova_proto::icmp::{Echo, LEN, Message};
+use nova_testkit::unshared::inside_with_loopback as inside;
+use nova_testkit::{B, Link, Node, Plan, RULES, X, is, token, until};
 use serde_json::Value;
 
 use crate::wire::{Echoed, Wire, set};
@@ -183,7 +183,7 @@ fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
     link.stream.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
     assert!(link.read(&mut [0; LEN]).is_err(), "a forged answer was believed");
     wire.send(&seen.turned());
-    link.stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+    link.stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
     assert_eq!(reply(&mut link), asked);
     // A second answer, and one that comes when nobody waits, are for nobody.
     wire.send(&seen.turned());
@@ -303,7 +303,7 @@ fn an_operator_is_told_why_a_ping_is_granted_or_not() {
     }
     let node = node();
     let explain = |last: u8| {
-        let output = std::process::Command::new(nova_harness::supervisor())
+        let output = std::process::Command::new(nova_testkit::supervisor())
             .args([
                 "explain",
                 "--direction",

@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_harness::{
+use nova_engine::data::{EgressTarget, UpstreamTls};
+use nova_model::Protocol;
+use nova_proto::ids::SpiffeId;
+use nova_testkit::{
     A, HTTPS, Link, Node, RAW, RULES, Upstream, X, is, read_answer, read_head, read_request, rows, until,
 };
-use nova_policy::data::{EgressTarget, UpstreamTls};
-use nova_policy::workloads::Protocol;
-use nova_proto::ids::SpiffeId;
 use serde_json::json;
 
 /// A destination that answers with a head and one piece, then waits for its caller to go.
@@ -46,7 +46,7 @@ fn a_revoked_grant_ends_what_is_open_under_it_and_nothing_else() {
     assert!(read_head(&mut busy).expect("a head").starts_with("HTTP/1.1 200"));
     let mut idle = node.call(Some(&x), HTTPS).expect("connected");
     assert_eq!(idle.ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
-    let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     raw.write_all(b"x").expect("sent");
     let mut tunnel = node.proxy(X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -134,7 +134,7 @@ fn a_grant_that_is_revoked_while_its_destination_is_dialled_opens_nothing() {
     let (stream, _) = hanging.accept().expect("dialled");
     node.publish(&rows::edit_rule(&rules, "x-to-api", json!({"from": {"workload": "b"}})));
     // Only now the server answers, and well.
-    let config = nova_harness::server_config(&nova_harness::issue(&node.web, "spiffe://web/api", "api.test"));
+    let config = nova_testkit::server_config(&nova_testkit::issue(&node.web, "spiffe://web/api", "api.test"));
     std::thread::spawn(move || {
         let server = rustls::ServerConnection::new(config).expect("a server");
         let mut tls = rustls::StreamOwned::new(server, stream);
@@ -294,7 +294,7 @@ rules:
 
 #[test]
 fn a_miss_passes_in_audit_mode_only_where_every_rule_audits_and_never_as_bytes() {
-    let node = Node::with(nova_harness::Plan { rules: AUDITED.to_owned(), ..nova_harness::Plan::default() });
+    let node = Node::with(nova_testkit::Plan { rules: AUDITED.to_owned(), ..nova_testkit::Plan::default() });
     let audited = Upstream::http(&format!("{}:8080", node.ip(80)));
     let strict = Upstream::http(&format!("{}:8081", node.ip(80)));
     let mut link = node.proxy(X);

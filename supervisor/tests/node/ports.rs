@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use nova_harness::h2::H2;
-use nova_harness::{A, HTTPS, Node, Plan, RAW, RULES, X, is, read_answer, read_head, read_request, until};
+use nova_testkit::h2::H2;
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, RULES, X, is, read_answer, read_head, read_request, until};
 use serde_json::{Value, json};
 
 /// A port without TLS on which HTTP is spoken.
@@ -31,7 +31,7 @@ fn plan(drain_ms: u32) -> Plan {
 }
 
 fn call(node: &Node, port: u16) -> TcpStream {
-    nova_harness::dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected")
 }
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -75,7 +75,7 @@ fn connections_to_a_port_that_is_taken_away_drain_and_the_others_stay() {
     node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
     assert_eq!(idle.read(&mut [0; 8]).expect("a good end"), 0);
     assert_eq!(streams.goaway(), Some(0));
-    until("new callers find nobody", || nova_harness::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).is_err());
+    until("new callers find nobody", || nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).is_err());
     go.send(()).expect("the app waits");
     let mut rest = Vec::new();
     slow.read_to_end(&mut rest).expect("the whole answer, and a good end");
@@ -113,7 +113,7 @@ fn plaintext_callers_do_not_stay_on_a_port_that_asks_for_certificates_now() {
     until("both are carried", || node.open("service-a") == 2);
     // The one becomes another port at once, the other one is away for a while first.
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
-    until("the port is gone", || nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
+    until("the port is gone", || nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_err());
     let raw = json!({"name": "raw", "port": RAW, "target_port": 15432, "mode": "mtls", "protocol": "tcp"});
     node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "mtls"}, "raw": raw}}));
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
@@ -148,7 +148,7 @@ fn who_speaks_another_protocol_to_a_port_of_http_is_told_at_once_and_the_log_say
     let node = Node::with(plan(8000).edit_endpoint("*", json!({"limits": {"header_timeout_ms": 600_000}})));
     let hello = {
         let mut client =
-            rustls::ClientConnection::new(nova_harness::config(None), "a.test".try_into().expect("a name"))
+            rustls::ClientConnection::new(nova_testkit::config(None), "a.test".try_into().expect("a name"))
                 .expect("a client");
         let mut bytes = Vec::new();
         client.write_tls(&mut bytes).expect("writes to memory");
@@ -193,10 +193,10 @@ fn an_app_behind_a_trusted_proxy_sees_for_whom_that_calls_and_nobody_else_says_s
     let x = node.svid("x");
     for (from, xff) in [(99, "203.0.113.9, "), (98, "")] {
         let to = format!("{}:{HTTPS}", node.ip(21));
-        let mut tls = nova_harness::Tls::connect(&node.ip(from), &to, Some(&x)).expect("connected");
+        let mut tls = nova_testkit::Tls::connect(&node.ip(from), &to, Some(&x)).expect("connected");
         assert_eq!(tls.ask(&request).status, 200);
         let seen = node.guest(A).app.seen().pop().expect("a request");
-        let field = |name: &str| nova_harness::header(&seen, name);
+        let field = |name: &str| nova_testkit::header(&seen, name);
         assert_eq!(field("x-forwarded-for"), Some(format!("{xff}{}", node.ip(from))), "{seen}");
         assert_eq!(field("x-forwarded-proto").as_deref(), Some("https"), "{seen}");
         // Its identity lets it say these, wherever it calls from.

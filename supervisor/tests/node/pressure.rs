@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use nova_harness::h2::{Event, find};
-use nova_harness::{A, HTTPS, Node, Plan, RAW, is, read_request, until};
+use nova_testkit::h2::{Event, find};
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, is, read_request, until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 
@@ -45,7 +45,7 @@ struct Operator(BufReader<UnixStream>);
 impl Operator {
     fn of(node: &Node) -> Self {
         let stream = UnixStream::connect(node.dir.path().join("admin.sock")).expect("connected");
-        stream.set_read_timeout(Some(nova_harness::PATIENCE)).expect("set");
+        stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
         Self(BufReader::new(stream))
     }
 
@@ -69,7 +69,7 @@ fn can_accept(ready: &Value) -> bool {
 }
 
 fn call(node: &Node) -> TcpStream {
-    nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("the kernel accepts")
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("the kernel accepts")
 }
 
 fn is_served(mut caller: TcpStream) -> bool {
@@ -194,7 +194,7 @@ fn the_streams_of_one_caller_take_no_more_than_their_endpoints_share() {
         |line: &Value| is(line, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")]);
     node.audited(100 - fits, is_refused);
     let quiet: Vec<_> = (0..16)
-        .map(|_| nova_harness::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
+        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
         .collect();
     until("the quiet one has its share", || node.open("b") == 16);
     drop((greedy, quiet));
@@ -206,7 +206,7 @@ fn the_streams_of_one_caller_take_no_more_than_their_endpoints_share() {
 
 /// As a caller sees it who may be reset at any moment.
 fn is_answered(node: &Node) -> bool {
-    nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_ok_and(is_served)
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_ok_and(is_served)
 }
 
 #[test]

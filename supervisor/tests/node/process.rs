@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use nova_harness::{A, HTTPS, Node, PATIENCE, Plan, until};
+use nova_testkit::{A, HTTPS, Node, PATIENCE, Plan, until};
 use serde_json::json;
 
 #[test]
@@ -11,7 +11,7 @@ fn a_second_start_by_mistake_changes_nothing_of_the_first() {
     let node = Node::with(Plan { identity, ..Plan::default() });
     let ca = || std::fs::read_to_string(node.dir.path().join("ca.pem")).expect("written at the start");
     let before = ca();
-    let mut second = std::process::Command::new(nova_harness::supervisor());
+    let mut second = std::process::Command::new(nova_testkit::supervisor());
     let second = second.arg("run").arg("--config").arg(node.dir.path().join("supervisor.toml")).output();
     let second = second.expect("it runs");
     assert!(!second.status.success(), "{second:?}");
@@ -23,7 +23,7 @@ fn a_supervisor_that_was_told_to_stop_is_not_ready() {
     let node = Node::with(Plan::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 60_000})));
     // Its answer never comes, so the drain takes its whole time.
     node.guest(A).serve(|mut link, app| {
-        while let Ok(request) = nova_harness::read_request(&mut link) {
+        while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.saw(&request);
         }
     });

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
-use nova_harness::{A, Node, Plan, RAW, Tls, is};
 use nova_supervisor::identity::Issued;
+use nova_testkit::{A, Node, Plan, RAW, Tls, is};
 use serde_json::json;
 
 /// mTLS around bytes.
@@ -55,7 +55,7 @@ fn a_plain_caller_is_told_by_its_addresses_alone_and_the_header_is_no_payload() 
     for half_close in [true, false] {
         let node = Node::with(plan(half_close));
         mirror(&node);
-        let mut caller = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+        let mut caller = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
         let wanted = header(caller.local_addr().expect("bound"), caller.peer_addr().expect("connected"), &[]);
         caller.write_all(b"hello").expect("sent");
         caller.shutdown(std::net::Shutdown::Write).expect("ended");
@@ -120,7 +120,7 @@ fn an_app_that_speaks_first_has_the_header_before_the_caller_said_anything() {
         }
         let _ = link.rest();
     });
-    let mut caller = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut caller = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     let mut greeting = [0; 11];
     caller.read_exact(&mut greeting).expect("the app's greeting");
     assert_eq!(&greeting, b"220 ready\r\n");
@@ -137,7 +137,7 @@ fn an_app_that_speaks_first_has_the_header_before_the_caller_said_anything() {
 fn a_port_that_does_not_ask_for_it_gets_no_header() {
     let node = Node::start();
     mirror(&node);
-    let mut caller = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let mut caller = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
     caller.write_all(b"hello").expect("sent");
     caller.shutdown(std::net::Shutdown::Write).expect("ended");
     let mut seen = Vec::new();

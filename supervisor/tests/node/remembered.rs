@@ -1,6 +1,6 @@
 //! What the engine said before is said again only where it would say the same.
 
-use nova_harness::{A, HTTPS, Node, RULES, is, read_request, rows};
+use nova_testkit::{A, HTTPS, Node, RULES, is, read_request, rows};
 use serde_json::json;
 
 fn get(path: &str) -> String {
@@ -44,6 +44,6 @@ fn a_remembered_answer_ends_with_its_bundle_and_fits_no_other_input() {
     assert!(
         lines
             .iter()
-            .all(|line| nova_harness::input_of(line)["path"] == "/v1/orders/42" && line["revision"].is_string())
+            .all(|line| nova_testkit::input_of(line)["path"] == "/v1/orders/42" && line["revision"].is_string())
     );
 }

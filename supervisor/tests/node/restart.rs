@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 
-use nova_harness::{A, HTTPS, Node, Plan, RAW, Upstream, X, is, read_head, until};
+use nova_testkit::{A, HTTPS, Node, Plan, RAW, Upstream, X, is, read_head, until};
 use serde_json::{Value, json};
 
 /// What the log says when everything serves.
@@ -21,7 +21,7 @@ fn what_a_killed_supervisor_left_open_is_lost_and_that_is_said_once() {
         drop(std::io::copy(&mut stream, &mut std::io::sink()))
     });
     let raw = || {
-        let mut raw = nova_harness::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
         raw.write_all(b"x").expect("sent");
         raw
     };

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use nova_harness::{HTTPS, Node, Plan, Upstream, X, is, read_answer, until};
+use nova_testkit::{HTTPS, Node, Plan, Upstream, X, is, read_answer, until};
 use serde_json::Value;
 
 /// Activations while requests are on their way.
@@ -125,7 +125,7 @@ fn verdict_rule_revision_and_answer_belong_together_while_bundles_change_under_l
         asked.keys().all(|path| paths.contains(path.as_str()))
     });
     let lines = node.audit();
-    let reached: HashSet<String> = [node.guest(nova_harness::A).app.seen(), plain.seen()]
+    let reached: HashSet<String> = [node.guest(nova_testkit::A).app.seen(), plain.seen()]
         .concat()
         .iter()
         .map(|request| path_of(request))

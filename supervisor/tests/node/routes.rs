@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use nova_harness::unshared::{inside, inside_user_namespace, run};
-use nova_harness::until;
 use nova_supervisor::net::routes::{RouteError, RouteHelper, Routes, check};
+use nova_testkit::unshared::{inside, inside_user_namespace, run};
+use nova_testkit::until;
 
 const SUBNET: &str = "10.64.3.0/24";
 
@@ -23,7 +23,7 @@ fn spawn_helper(subnets: &str) -> Result<RouteHelper, RouteError> {
 fn spawn_helper_of(slot: u8, subnets: &str) -> Result<RouteHelper, RouteError> {
     let subnets: Vec<_> = subnets.split(' ').map(|subnet| subnet.parse().expect("a subnet")).collect();
     let spawn =
-        || RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_harness::supervisor(), dir.path(), slot, &subnets));
+        || RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_testkit::supervisor(), dir.path(), slot, &subnets));
     let mut helper = spawn();
     until("the helper says whether it can start", || {
         let is_late = matches!(helper, Err(RouteError::NoAnswer));

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use nova_harness::{Node, Plan, kernel, until};
+use nova_testkit::{Node, Plan, kernel, until};
 
 const PRODUCTION: &str = r#"
 node = { id = "node-1" }
@@ -23,7 +23,7 @@ fn assert_refused(dir: &Path, sections: &str, remedy: &str) {
     fs::write(dir.join("supervisor.toml"), format!("{PRODUCTION}{sections}")).expect("written");
     for command in ["check", "run"] {
         let mut supervisor = Command::new("timeout");
-        supervisor.arg("60").arg(nova_harness::supervisor()).args([command, "--config", "supervisor.toml"]);
+        supervisor.arg("60").arg(nova_testkit::supervisor()).args([command, "--config", "supervisor.toml"]);
         let output = supervisor.current_dir(dir).output().expect("it runs");
         let is_named = String::from_utf8_lossy(&output.stderr).contains(remedy);
         assert!(output.status.code() == Some(2) && is_named, "{command}: {output:?}");

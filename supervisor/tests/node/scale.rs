@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use nova_harness::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, snapshot};
-use nova_harness::{Node, Plan, Source, X, socket_of, until_within};
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::supervisor_ack::Kind;
+use nova_testkit::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, snapshot};
+use nova_testkit::{Node, Plan, Source, X, socket_of, until_within};
 
 use crate::pressure::cpu_time;
 
@@ -23,7 +23,7 @@ fn pod(number: u32) -> String {
 
 fn rows(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
     static NETS: LazyLock<Vec<String>> =
-        LazyLock::new(|| (0..MANY.div_ceil(250)).map(|_| nova_harness::free_net()).collect());
+        LazyLock::new(|| (0..MANY.div_ceil(250)).map(|_| nova_testkit::free_net()).collect());
     let vmm_uid = nix::unistd::getuid().as_raw();
     // Each further check would cost something.
     let rarely = proto::HealthCheck { interval_ms: 60_000, timeout_ms: 60_000, ..proto::HealthCheck::default() };
@@ -74,7 +74,7 @@ async fn cost(
 #[tokio::test]
 #[ignore = "stress: needs root and a free CPU core"]
 async fn an_endpoint_of_thousands_costs_what_one_of_a_few_does() {
-    nova_harness::many_descriptors();
+    nova_testkit::many_descriptors();
     let node = Node::with(Plan { source: Source::Test, workers: 1, ..Plan::default() });
     place_guests(&node);
     let before = node.descriptors();

@@ -1,14 +1,14 @@
 //! The egress sockets of a guest, as the supervisor sees them: the kinds that the relay says hello with.
 
-use nova_harness::h2::{H2, Reply};
-use nova_harness::{Link, Node, Upstream, X, is, read_answer, token, until};
+use nova_testkit::h2::{H2, Reply};
+use nova_testkit::{Link, Node, Upstream, X, is, read_answer, token, until};
 
 /// The hello of the socket that is the proxy.
 fn socket(node: &Node) -> Link {
     node.guest(X).dial(4, token(X), "egress.sock")
 }
 
-fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
+fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
     link.send(request);
     read_answer(link).expect("an answer")
 }

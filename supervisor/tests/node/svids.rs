@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nova_harness::agent::Agent;
-use nova_harness::{A, B, HTTPS, Node, Plan, X, issue, until};
+use nova_testkit::agent::Agent;
+use nova_testkit::{A, B, HTTPS, Node, Plan, X, issue, until};
 use serde_json::json;
 
 use crate::secrecy::holds;
@@ -36,7 +36,7 @@ pub(crate) fn agent() -> (Agent, tempfile::TempDir, String) {
 
 /// As an operator reads it.
 fn command(node: &Node, name: &str) -> String {
-    let mut command = Command::new(nova_harness::supervisor());
+    let mut command = Command::new(nova_testkit::supervisor());
     let output = command.arg(name).arg("--socket").arg(node.dir.path().join("admin.sock")).output().expect("it runs");
     String::from_utf8(output.stdout).expect("UTF-8")
 }
@@ -74,14 +74,14 @@ fn with_all_logs_on_no_key_from_the_agent_is_in_any() {
     let node = Node::with(Plan { identity, log: "trace", ..Plan::default() });
     agent.give("nova:pod_uid:pod-b", &[(&id("b"), &renewed)]);
     // A key that is not the certificate's is refused, and quoted nowhere.
-    let mut wrong = nova_harness::agent::message(&id("x"), &agent.issue(&id("x")));
+    let mut wrong = nova_testkit::agent::message(&id("x"), &agent.issue(&id("x")));
     let other = agent.issue(&id("x"));
     wrong.x509_svid_key = other.key_der().to_vec();
-    agent.say("nova:pod_uid:pod-x", nova_harness::agent::Said::Svids(vec![wrong], vec![]));
+    agent.say("nova:pod_uid:pod-x", nova_testkit::agent::Said::Svids(vec![wrong], vec![]));
     until("it is refused", || node.log().contains("do not match"));
     let caller = issue(&agent.ca, &id("x"), "x.nova");
-    let is_renewed = |tls: nova_harness::Tls| tls.server_certificate() == renewed.chain[0];
-    let call = || nova_harness::Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&caller));
+    let is_renewed = |tls: nova_testkit::Tls| tls.server_certificate() == renewed.chain[0];
+    let call = || nova_testkit::Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&caller));
     until("the new SVID is in force", || call().is_ok_and(is_renewed));
     let log = fs::read(node.dir.path().join("stderr")).expect("a log");
     assert!(holds(&log, b"TRACE"));

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::{A, HTTPS, Node, Plan, Tls, dial, is, issue, until};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, Issued};
+use nova_testkit::{A, HTTPS, Node, Plan, Tls, dial, is, issue, until};
 use rustls::HandshakeKind;
 use serde_json::json;
 
@@ -237,7 +237,7 @@ fn no_port_resumes_a_session_in_any_version() {
         [(EDGE, &rustls::version::TLS13), (OWN, &rustls::version::TLS12), (OWN, &rustls::version::TLS13)]
     {
         // One configuration for both calls: it keeps whatever lets it resume.
-        let config = nova_harness::config_of(None, &[version]);
+        let config = nova_testkit::config_of(None, &[version]);
         for _ in 0..2 {
             let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
             let mut tls = Tls::over(tcp, Arc::clone(&config), "service-a.t.nova").expect("a handshake");
@@ -252,7 +252,7 @@ fn no_port_resumes_a_session_in_any_version() {
 fn http_ports_agree_on_http_and_byte_ports_on_what_the_client_speaks() {
     let node = Node::with(plan());
     let alpn = |port: u16, offered: &[&str]| {
-        let mut config = rustls::ClientConfig::clone(&nova_harness::config(None));
+        let mut config = rustls::ClientConfig::clone(&nova_testkit::config(None));
         config.alpn_protocols = offered.iter().map(|name| name.as_bytes().to_vec()).collect();
         let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
         let tls = Tls::over(tcp, Arc::new(config), "service-a.t.nova").ok()?;
@@ -281,7 +281,7 @@ fn a_client_without_a_certificate_is_refused_on_an_mtls_port_in_either_version()
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let over = |who: Option<&Issued>| {
             let tcp = dial(&node.ip(99), &format!("{}:{OLD}", node.ip(21))).expect("connected");
-            Tls::over(tcp, nova_harness::config_of(who, &[version]), "service-a.t.nova")
+            Tls::over(tcp, nova_testkit::config_of(who, &[version]), "service-a.t.nova")
         };
         let refused = over(None).and_then(|mut tls| {
             let _ = tls.write_all(ORDER.as_bytes());

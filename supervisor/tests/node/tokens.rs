@@ -3,9 +3,9 @@
 use std::fs;
 use std::sync::{Arc, LazyLock};
 
-use nova_harness::h2::{H2, head};
-use nova_harness::tokens::{ISSUER, Key, now, sign};
-use nova_harness::{A, Answer, Node, Plan, Tls, is, read_request, until};
+use nova_testkit::h2::{H2, head};
+use nova_testkit::tokens::{ISSUER, Key, now, sign};
+use nova_testkit::{A, Answer, Node, Plan, Tls, is, read_request, until};
 use serde_json::{Value, json};
 
 const EDGE: u16 = 9443;
@@ -154,7 +154,7 @@ fn a_good_token_is_decided_on_recorded_without_itself_and_replayed_from_the_reco
     let good = token(|_| {});
     assert_eq!(ask(&node, EDGE, "GET", Some(&good)).status, 200);
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]));
-    assert_eq!(nova_harness::input_of(&line)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{line}");
+    assert_eq!(nova_testkit::input_of(&line)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{line}");
     // Nobody else, and nobody whose role is not asked for.
     let bob = ask(&node, EDGE, "GET", Some(&token(|claims| claims["sub"] = "bob".into())));
     assert_eq!(bob.status, 403, "{bob:?}");
@@ -164,7 +164,7 @@ fn a_good_token_is_decided_on_recorded_without_itself_and_replayed_from_the_reco
     assert_eq!(ask(&node, EDGE, "DELETE", Some(&admin)).status, 200);
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("rule", "admins")]));
     let wanted = json!({"issuer": ISSUER, "subject": "carol", "claims": {"role": ["x", "ops"]}});
-    assert_eq!(nova_harness::input_of(&line)["jwt"], wanted, "{line}");
+    assert_eq!(nova_testkit::input_of(&line)["jwt"], wanted, "{line}");
     // From the record alone: the issuer's keys and the token are not needed.
     let replayed = node.ask(&json!({"op": "replay", "decision_id": line["decision_id"]})).expect("an answer");
     assert_eq!(
@@ -204,7 +204,7 @@ fn a_token_that_no_rule_of_the_port_asks_for_is_the_apps_own() {
             || node.guest(A).app.seen()[0].contains("authorization: Bearer of.the.app")
     );
     let line = node.audited_once(|line| is(line, &[("kind", "request"), ("rule", "open")]));
-    assert!(nova_harness::input_of(&line)["jwt"].is_null(), "{line}");
+    assert!(nova_testkit::input_of(&line)["jwt"].is_null(), "{line}");
 }
 
 #[test]
@@ -244,9 +244,9 @@ fn keys_in_a_file_are_followed_and_a_broken_file_changes_nothing() {
 #[test]
 fn each_stream_of_http_2_is_decided_with_its_own_token_and_grpc_callers_read_status_16() {
     let node = start();
-    let mut config = rustls::ClientConfig::clone(&nova_harness::config(None));
+    let mut config = rustls::ClientConfig::clone(&nova_testkit::config(None));
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let tcp = nova_harness::dial(&node.ip(99), &format!("{}:{EDGE}", node.ip(21))).expect("connected");
+    let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{EDGE}", node.ip(21))).expect("connected");
     let tls = Tls::over(tcp, Arc::new(config), "service-a.t.nova").expect("a handshake");
     let mut h2 = H2::client(tls);
     let bearer = |token: &str| format!("Bearer {token}");

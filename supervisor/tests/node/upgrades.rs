@@ -5,10 +5,10 @@ use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_harness::{
+use nova_supervisor::identity::Issued;
+use nova_testkit::{
     A, App, HTTPS, Link, Node, Plan, RULES, Tls, is, polite, read_answer, read_head, read_request, rows, until,
 };
-use nova_supervisor::identity::Issued;
 use serde_json::{Value, json};
 
 const SOCKETS: &str = "
@@ -419,7 +419,7 @@ fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowl
             let _ = link.write_all(head.as_bytes()).and_then(|()| link.write_all(&vec![b'x'; LENGTH]));
         }
     });
-    let mut tcp = nova_harness::dial(&node.ip(97), &format!("{}:8080", node.ip(21))).expect("connected");
+    let mut tcp = nova_testkit::dial(&node.ip(97), &format!("{}:8080", node.ip(21))).expect("connected");
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\nConnection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n";
     tcp.write_all(request.as_bytes()).expect("sent");
     // Everything on the way is full by then.
@@ -432,7 +432,7 @@ fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowl
 
 #[test]
 fn websockets_that_cannot_go_keep_nobody_from_the_places_of_those_who_ask_for_nothing() {
-    nova_harness::many_descriptors();
+    nova_testkit::many_descriptors();
     // Who waits for a place asks for one ten times a second, for ten seconds.
     let node = with(Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
     node.guest(A).serve(echo);

@@ -4,9 +4,9 @@
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_harness::h2::{Event, GOAWAY, H2};
-use nova_harness::secure::{Host, Leaf, dns, serve_h2, speaks};
-use nova_harness::{B, Link, Node, Plan, RULES, X, is, issue, read_answer};
+use nova_testkit::h2::{Event, GOAWAY, H2};
+use nova_testkit::secure::{Host, Leaf, dns, serve_h2, speaks};
+use nova_testkit::{B, Link, Node, Plan, RULES, X, is, issue, read_answer};
 use serde_json::json;
 
 const H2_FIRST: &[&str] = &["h2", "http/1.1"];
@@ -15,7 +15,7 @@ fn get(host: &str, path: &str) -> String {
     format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n\r\n")
 }
 
-fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
+fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
     link.send(request);
     read_answer(link).expect("an answer")
 }
@@ -239,7 +239,7 @@ fn bodies_stream_both_ways_and_trailers_arrive() {
          Transfer-Encoding: chunked\r\n\r\n",
     );
     link.send("4\r\nping\r\n");
-    let head = nova_harness::read_head(&mut link).expect("the head comes before the request has ended");
+    let head = nova_testkit::read_head(&mut link).expect("the head comes before the request has ended");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(chunk(&mut link), "4\r\nping\r\n");
     link.send("4\r\npong\r\n");
@@ -261,10 +261,10 @@ fn trailers_behind_an_answer_of_known_length_reach_an_app_of_http1_that_reads_th
         let Ok(mut h2) = H2::server(tls) else { return };
         while let Ok(event) = h2.event() {
             let Event::Headers { stream, fields, .. } = event else { continue };
-            let announced = nova_harness::h2::find(&fields, ":path") == Some("/v1/announced");
+            let announced = nova_testkit::h2::find(&fields, ":path") == Some("/v1/announced");
             let promise = [("trailer", "x-sum")];
             let head = [&[(":status", "200"), ("content-length", "4")], &promise[..usize::from(announced)]].concat();
-            h2.headers(stream, &head, nova_harness::h2::find(&fields, ":method") == Some("HEAD"));
+            h2.headers(stream, &head, nova_testkit::h2::find(&fields, ":method") == Some("HEAD"));
             h2.data(stream, b"fine", false);
             h2.headers(stream, &[("x-sum", "4")], true);
         }
@@ -310,7 +310,7 @@ fn bytes_that_nobody_looks_at_go_out_in_tls_that_names_no_protocol() {
     });
     let mut link = node.proxy(X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
     link.send("ping");
     let mut back = [0; 4];
     link.read_exact(&mut back).expect("an answer");
@@ -329,7 +329,7 @@ fn a_call_without_a_port_is_not_taken_to_443_where_nothing_adds_tls() {
         ..Plan::default()
     });
     std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
-    let upstream = nova_harness::Upstream::http(&format!("{}:443", node.ip(80)));
+    let upstream = nova_testkit::Upstream::http(&format!("{}:443", node.ip(80)));
     let mut link = node.proxy(X);
     assert_eq!(ask(&mut link, &get("bare.test", "/a")).status, 403);
     let line = node.audited_once(|line| is(line, &[("dest_host", "bare.test"), ("kind", "request")]));

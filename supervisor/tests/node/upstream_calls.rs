@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::h2::{Event, GOAWAY, H2, REFUSED_STREAM, Reply, find};
-use nova_harness::secure::{Connection, Host, TlsServer, speaks};
-use nova_harness::{
-    A, App, HTTPS, Link, Node, Plan, RULES, Shared, X, is, issue, read_answer, read_head, rows, svids, until,
-};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, Issued};
+use nova_testkit::h2::{Event, GOAWAY, H2, REFUSED_STREAM, Reply, find};
+use nova_testkit::secure::{Connection, Host, TlsServer, speaks};
+use nova_testkit::{
+    A, App, HTTPS, Link, Node, Plan, RULES, Shared, X, is, issue, read_answer, read_head, rows, svids, until,
+};
 use serde_json::json;
 
 use crate::credentials_support::BEARER;
@@ -274,9 +274,9 @@ fn a_websocket_is_offered_http1_alone_where_other_requests_go_in_http2() {
 /// One WebSocket that echoes in HTTP/1.1, polite answers in HTTP/2.
 fn serve_both(connection: &Connection, mut tls: TlsServer) {
     if connection.alpn == "h2" {
-        return nova_harness::secure::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
+        return nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     }
-    let Ok(request) = nova_harness::read_request(&mut tls) else { return };
+    let Ok(request) = nova_testkit::read_request(&mut tls) else { return };
     connection.saw(request.replace("\r\n", "\n"));
     let _ = tls.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
     let mut bytes = [0; 5];
@@ -455,10 +455,10 @@ fn pods_of_one_workload_that_have_one_certificate_share_no_connection() {
         link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
         read_answer(&mut link).map(|answer| answer.status).ok()
     };
-    until("both pods may call out", || [X, nova_harness::B].iter().all(|pod| ask(pod) == Some(200)));
+    until("both pods may call out", || [X, nova_testkit::B].iter().all(|pod| ask(pod) == Some(200)));
     let before = host.log.all().len();
     // Each of the two threads serves each of the two pods.
-    let pods = [X, X, nova_harness::B, nova_harness::B, X, X];
+    let pods = [X, X, nova_testkit::B, nova_testkit::B, X, X];
     assert!(pods.iter().all(|pod| ask(pod) == Some(200)));
     let from: Vec<_> = host.log.all().into_iter().skip(before).map(|seen| seen.from).collect();
     let wanted = pods.map(|pod| node.ip(if pod == X { 11 } else { 31 }));

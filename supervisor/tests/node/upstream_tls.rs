@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::h2::{DATA, Event, H2, HEADERS, frame};
-use nova_harness::secure::{Connection, Host, Leaf, TlsServer, dns, speaks, speaks_versions, uri};
-use nova_harness::{HTTPS, Link, Node, PATIENCE, Plan, RULES, X, is, issue, read_answer, rows, until};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
+use nova_testkit::h2::{DATA, Event, H2, HEADERS, frame};
+use nova_testkit::secure::{Connection, Host, Leaf, TlsServer, dns, speaks, speaks_versions, uri};
+use nova_testkit::{HTTPS, Link, Node, PATIENCE, Plan, RULES, X, is, issue, read_answer, rows, until};
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -20,13 +20,13 @@ use serde_json::{Value, json};
 const API: &str = "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n";
 const A: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
 
-fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
+fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
     link.send(request);
     read_answer(link).expect("an answer")
 }
 
 /// The egress record of the request with this answer.
-fn record(node: &Node, answer: &nova_harness::Answer) -> Value {
+fn record(node: &Node, answer: &nova_testkit::Answer) -> Value {
     let id = answer.decision_id();
     node.audited_once(|line| is(line, &[("direction", "egress"), ("kind", "request"), ("decision_id", &id)]))
 }
@@ -105,7 +105,7 @@ fn a_host_without_the_right_certificate_gets_nothing_and_the_record_says_why() {
 
 /// Asks `api.test` all the time on one connection, so that nothing is given up because it is idle, until it is not answered with
 /// 200; says what it was answered with, and when it was asked for the last time with success.
-fn ask_until_refused(node: &Node) -> (nova_harness::Answer, SystemTime) {
+fn ask_until_refused(node: &Node) -> (nova_testkit::Answer, SystemTime) {
     let mut link = node.proxy(X);
     let mut served = None;
     let deadline = SystemTime::now() + PATIENCE;
@@ -168,7 +168,7 @@ fn the_own_ca_of_a_rule_is_believed_until_it_ends_also_where_certificates_outliv
     node.publish(RULES);
     let leaf = Leaf::of(&node.web, |params| params.subject_alt_names = dns(&["api.test"]));
     let host = Host::start(&format!("{}:9443", node.ip(80)), leaf.speaks(&[]), |_, mut tls| {
-        if nova_harness::read_request(&mut tls).is_ok() {
+        if nova_testkit::read_request(&mut tls).is_ok() {
             let _ = tls.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         }
     });
@@ -289,7 +289,7 @@ fn answers_in_http2_that_break_the_rules_of_messages_do_not_reach_the_app() {
     let host = Host::start(&format!("{}:9443", node.ip(80)), speaks(&who, &["h2"]), move |connection, tls| {
         let fields = wrong[connection.number % wrong.len()].clone();
         scripted(connection, tls, move |h2, stream| {
-            let block = nova_harness::hpack_of(&fields);
+            let block = nova_testkit::hpack_of(&fields);
             let _ = h2.try_bytes(&frame(HEADERS, 4, stream, &block));
             let _ = h2.try_bytes(&frame(DATA, 1, stream, b"smuggled"));
         });
@@ -318,13 +318,13 @@ fn floods_of_interim_answers_and_giant_trailers_end_the_exchange() {
         let (number, giant) = (connection.number, giant.clone());
         scripted(connection, tls, move |h2, stream| {
             if number == 0 {
-                let block = nova_harness::hpack_of(&[(":status", "103"), ("x", "y")]);
+                let block = nova_testkit::hpack_of(&[(":status", "103"), ("x", "y")]);
                 while h2.try_bytes(&frame(HEADERS, 4, stream, &block)).is_ok() {}
             } else {
-                let block = nova_harness::hpack_of(&[(":status", "200")]);
+                let block = nova_testkit::hpack_of(&[(":status", "200")]);
                 let _ = h2.try_bytes(&frame(HEADERS, 4, stream, &block));
                 let _ = h2.try_bytes(&frame(DATA, 0, stream, b"body"));
-                let _ = h2.try_bytes(&frame(HEADERS, 5, stream, &nova_harness::hpack_of(&[("x", &giant[..16_000])])));
+                let _ = h2.try_bytes(&frame(HEADERS, 5, stream, &nova_testkit::hpack_of(&[("x", &giant[..16_000])])));
             }
         });
     });

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_harness::{A, B, HTTPS, Link, Node, Plan, Upstream, X, is, read_answer, token, until};
+use nova_testkit::{A, B, HTTPS, Link, Node, Plan, Upstream, X, is, read_answer, token, until};
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 use serde_json::Value;
 
@@ -80,7 +80,7 @@ fn a_denied_destination_is_never_dialled_by_any_way_out() {
     until("nothing is left open", || node.open("x") == 0 && node.connections().is_empty());
 }
 
-fn ask(link: &mut Link, request: &str) -> nova_harness::Answer {
+fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
     link.send(request);
     read_answer(link).expect("an answer")
 }
@@ -184,7 +184,7 @@ fn an_opaque_tunnel_carries_both_ways_and_keeps_each_end() {
                 "connect" | "connect with payload" => {
                     let early = if way == "connect" { "" } else { "early " };
                     link.send(format!("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: 127.0.0.1:3128\r\n\r\n{early}"));
-                    let head = nova_harness::read_head(&mut link).expect("an answer");
+                    let head = nova_testkit::read_head(&mut link).expect("an answer");
                     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
                     assert!(!head.to_ascii_lowercase().contains("content-length"), "{head}");
                 }
@@ -211,8 +211,8 @@ fn an_opaque_tunnel_carries_both_ways_and_keeps_each_end() {
 #[test]
 fn tls_in_a_tunnel_must_name_the_tunnels_host() {
     let node = Node::start();
-    let cert = nova_harness::issue(&node.web, "spiffe://web/tcp", "tcp.test");
-    let config = nova_harness::server_config(&cert);
+    let cert = nova_testkit::issue(&node.web, "spiffe://web/tcp", "tcp.test");
+    let config = nova_testkit::server_config(&cert);
     let upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |stream| {
         let server = ServerConnection::new(config.clone()).expect("a server");
         let mut tls = StreamOwned::new(server, stream);
@@ -224,11 +224,11 @@ fn tls_in_a_tunnel_must_name_the_tunnels_host() {
     let tunnel = || {
         let mut link = node.proxy(X);
         link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
         link
     };
     for name in ["evil.test", "service-a.t.nova", "127.0.0.1"] {
-        let client = ClientConnection::new(nova_harness::config(None), name.to_owned().try_into().expect("a name"));
+        let client = ClientConnection::new(nova_testkit::config(None), name.to_owned().try_into().expect("a name"));
         let mut tls = StreamOwned::new(client.expect("a client"), tunnel());
         let asked = tls.write_all(b"x").and_then(|()| tls.flush()).and_then(|()| tls.read(&mut [0]));
         let error = asked.expect_err(name).to_string();
@@ -237,7 +237,7 @@ fn tls_in_a_tunnel_must_name_the_tunnels_host() {
     let closes = node.audited(3, |line| is(line, &[("kind", "close"), ("reason", "sni_mismatch")]));
     assert!(closes.iter().all(|line| line["bytes_in"] == 0), "{closes:#?}");
     let client =
-        ClientConnection::new(nova_harness::config(None), "tcp.test".try_into().expect("a name")).expect("a client");
+        ClientConnection::new(nova_testkit::config(None), "tcp.test".try_into().expect("a name")).expect("a client");
     let mut tls = StreamOwned::new(client, tunnel());
     tls.write_all(b"x").and_then(|()| tls.flush()).expect("sent");
     let mut back = [0];
@@ -251,8 +251,8 @@ fn an_app_that_speaks_tls_to_a_workload_is_closed() {
     let node = Node::start();
     let mut link = node.proxy(X);
     link.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
-    let client = ClientConnection::new(nova_harness::config(None), "service-a.t.nova".try_into().expect("a name"));
+    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    let client = ClientConnection::new(nova_testkit::config(None), "service-a.t.nova".try_into().expect("a name"));
     let mut tls = StreamOwned::new(client.expect("a client"), link);
     assert!(tls.write_all(b"x").and_then(|()| tls.flush()).is_err() || tls.read(&mut [0]).is_err());
     node.audited_once(|line| is(line, &[("kind", "close"), ("reason", "app_tls_to_workload")]));
@@ -260,14 +260,14 @@ fn an_app_that_speaks_tls_to_a_workload_is_closed() {
     // TLS inside a tunnel whose rules look at requests: nobody could read it.
     let mut link = node.proxy(X);
     link.send("CONNECT service-a.t.nova:8443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     link.wait_closed();
     node.audited_once(|line| is(line, &[("kind", "request"), ("reason", "app_tls_to_workload")]));
     // The same towards a host outside, whose rules look at requests.
     let mut link = node.proxy(X);
     link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     let mut told = [0; 7];
     link.read_exact(&mut told).expect("an alert");
@@ -286,7 +286,7 @@ fn requests_in_an_inspected_tunnel_are_decided_one_by_one() {
             assert_eq!(socks(&mut link, &[0], "plain.test", 8080).expect("a reply"), 0);
         } else {
             link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-            assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+            assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
         }
         let before = upstream.seen().len();
         assert_eq!(ask(&mut link, &get("/a", "plain.test:8080")).status, 200);
@@ -301,7 +301,7 @@ fn requests_in_an_inspected_tunnel_are_decided_one_by_one() {
     for bytes in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"] {
         let mut link = node.proxy(X);
         link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(nova_harness::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
+        assert!(nova_testkit::read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
         let before = upstream.accepted();
         link.send(bytes);
         link.wait_closed();
@@ -315,7 +315,7 @@ fn tls_is_added_on_an_explicit_port() {
     let node = Node::start();
     let api = Upstream::https(
         &format!("{}:9443", node.ip(80)),
-        &nova_harness::issue(&node.web, "spiffe://web/api", "api.test"),
+        &nova_testkit::issue(&node.web, "spiffe://web/api", "api.test"),
     );
     let answer = ask(&mut node.proxy(X), &get("http://api.test:9443/v1/things", "api.test:9443"));
     assert_eq!((answer.status, answer.text().as_str()), (200, "GET /v1/things HTTP/1.1"), "{answer:?}");
@@ -328,7 +328,7 @@ fn tls_is_added_towards_external_hosts_and_a_missing_port_may_become_443() {
     let node = Node::start();
     std::net::TcpListener::bind(format!("{}:443", node.ip(90))).expect("this test needs permission to bind port 443");
     let up =
-        Upstream::https(&format!("{}:443", node.ip(80)), &nova_harness::issue(&node.web, "spiffe://web/up", "up.test"));
+        Upstream::https(&format!("{}:443", node.ip(80)), &nova_testkit::issue(&node.web, "spiffe://web/up", "up.test"));
     let answer = ask(&mut node.proxy(X), &get("http://up.test/a", "up.test"));
     assert_eq!(answer.status, 200, "{answer:?}");
     let line = node.audited_once(|line| requests(line) && is(line, &[("dest_host", "up.test"), ("verdict", "allow")]));
@@ -346,7 +346,7 @@ fn a_destination_with_another_identity_is_refused() {
     let stranger = nova_supervisor::identity::DevCa::generate().expect("a CA");
     let wrong = Upstream::https(
         &format!("{}:9443", node.ip(80)),
-        &nova_harness::issue(&stranger, "spiffe://web/api", "api.test"),
+        &nova_testkit::issue(&stranger, "spiffe://web/api", "api.test"),
     );
     let answer = ask(&mut node.proxy(X), &get("http://api.test:9443/v1/a", "api.test:9443"));
     assert_eq!(answer.status, 502, "{answer:?}");
@@ -527,7 +527,7 @@ fn a_socks_request_for_an_ipv6_address_is_decided_and_not_malformed() {
 fn an_old_client_gets_an_answer_that_it_can_read() {
     let node = Node::start();
     let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-        while nova_harness::read_request(&mut stream).is_ok() {
+        while nova_testkit::read_request(&mut stream).is_ok() {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nold\r\n0\r\n\r\n");
         }
     });
@@ -544,7 +544,7 @@ fn a_long_upload_and_a_long_download_arrive_whole() {
     for half_close in [true, false] {
         let node = Node::with(Plan { half_close, ..Plan::default() });
         let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-            while let Ok(request) = nova_harness::read_request(&mut stream) {
+            while let Ok(request) = nova_testkit::read_request(&mut stream) {
                 let body = request.split_once("\r\n\r\n").expect("a head").1;
                 let answer = format!(
                     "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use nova_harness::PATIENCE;
+use nova_testkit::PATIENCE;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 const ECHO_REPLY: u8 = 0;

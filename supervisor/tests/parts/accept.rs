@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_harness::{PATIENCE, unshared, until};
-use nova_policy::workloads::{Port, parse_in};
+use nova_model::{Port, parse_in};
 use nova_supervisor::endpoint::port::{OpenPort, PortStage};
 use nova_supervisor::endpoint::{Admission, Endpoint, Stage};
 use nova_supervisor::net::listen;
 use nova_supervisor::proxy::accept::{CallSocket, Service, Workers};
+use nova_testkit::{PATIENCE, unshared, until};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -66,7 +66,7 @@ endpoints:
 
 /// Listens on the address, on every thread of an instance.
 fn serve(instance: &Workers) -> Arc<Endpoint> {
-    let endpoint = Endpoint::new(nova_harness::endpoint::spec("a", "dev.invalid"));
+    let endpoint = Endpoint::new(nova_testkit::endpoint::spec("a", "dev.invalid"));
     endpoint.advance(Stage::Serving);
     let socket = |_| listen::bind(IP, NUMBER).and_then(listen::listen).expect("both may have it");
     let (_open, stage) = watch::channel(PortStage::Open);

@@ -7,12 +7,12 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::bundles::{
-    ALSO_B, HOUR, KEY_ID, NODE, Node, ONLY_A, X_READS_A, X_READS_B, compiled, later, now, put, signed,
-};
-use nova_policy::bundle::{Claims, KeyPair, SigningKey, build};
+use nova_bundle::{Claims, KeyPair, SigningKey, build};
 use nova_proto::ids::WorkloadId;
 use nova_supervisor::policy::bundles::{BundleFeed, KEPT, Outcome, StoreError};
+use nova_testkit::bundles::{
+    ALSO_B, HOUR, KEY_ID, NODE, Node, ONLY_A, X_READS_A, X_READS_B, compiled, later, now, put, signed,
+};
 
 /// A node where serial 5 is active.
 fn node_with_5() -> (Node, BundleFeed) {
@@ -62,7 +62,7 @@ fn a_bundle_of_another_key_is_refused_and_the_old_one_stays() {
     let (node, feed) = node_with_5();
     let other = KeyPair::es256().expect("a key");
     let other = SigningKey::from_pem(other.private_pem.as_bytes()).expect("a signing key");
-    let forged = signed(&other, nova_harness::bundles::NODE, 6, ALSO_B, HOUR);
+    let forged = signed(&other, nova_testkit::bundles::NODE, 6, ALSO_B, HOUR);
     assert_refused(&node, &feed, &forged, "bad_signature");
 }
 

@@ -5,10 +5,10 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_harness::bundles::{ALSO_B, HOUR, NODE, Node, ONLY_A, X_READS_A, X_READS_B, impatient, signed};
-use nova_policy::bundle::{KeyPair, SigningKey};
+use nova_bundle::{KeyPair, SigningKey};
 use nova_supervisor::config::{BundleSource, BundleUrl, HttpSource, Reach};
 use nova_supervisor::policy::bundles::{BundleFeed, Outcome, Timing};
+use nova_testkit::bundles::{ALSO_B, HOUR, NODE, Node, ONLY_A, X_READS_A, X_READS_B, impatient, signed};
 
 /// Longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_harness::bundles::{Node, ONLY_A, impatient, put};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::config::{BundleSource, BundleUrl, HttpSource, Reach};
 use nova_supervisor::identity::{DevCa, Issued};
 use nova_supervisor::policy::bundles::BundleFeed;
+use nova_testkit::bundles::{Node, ONLY_A, impatient, put};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 

@@ -406,7 +406,7 @@ fn proxies_and_their_use_are_checked_and_a_password_in_an_address_is_not_repeate
     assert!(proxy.url.tls && proxy.url.port == 3129 && proxy.url.host.as_str() == "proxy.test");
     assert!(proxy.credential.as_deref() == Some(Path::new("/etc/nova/login")));
     let is_direct = |host| {
-        let host = nova_policy::host::Host::parse(host).expect("a host");
+        let host = nova_model::host::Host::parse(host).expect("a host");
         config.direct.iter().any(|direct| direct.covers(&host))
     };
     assert_eq!(["a.test", "x.b.test", "10.1.2.3"].map(is_direct), [true; 3]);

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nova_harness::novalet::{Parrot, with_unknown_fields};
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::convert;
 use nova_supervisor::endpoint::Stage;
+use nova_testkit::novalet::{Parrot, with_unknown_fields};
 
 use crate::control_support::{FakeNovalet, Node, endpoint, remove, snapshot, until};
 

@@ -1,6 +1,6 @@
 //! Endpoints from a file: the same service, another source.
 
-use nova_daemon::follow::EVERY;
+use nova_daemon::file_watch::EVERY;
 use nova_supervisor::control::file::FileSource;
 use nova_supervisor::endpoint::Stage;
 

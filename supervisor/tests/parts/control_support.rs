@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-pub(crate) use nova_harness::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, remove, snapshot};
-use nova_policy::workloads::Port;
+use nova_model::Port;
 use nova_proto::ids::WorkloadId;
 use nova_supervisor::control::client::{Client, Introduction};
 use nova_supervisor::control::{Control, DataPlane, PolicyView, RouteOwner, Services, Timing};
@@ -24,6 +23,7 @@ use nova_supervisor::net::pair::Pair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
+pub(crate) use nova_testkit::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, remove, snapshot};
 use tokio::sync::watch;
 
 /// What happened, in order.

@@ -12,15 +12,15 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::part::Part;
-use nova_harness::endpoint::spec;
-use nova_harness::tokens::{Key, now, sign};
-use nova_harness::vault::Vault;
-use nova_harness::{PATIENCE, issue, until};
 use nova_supervisor::config::{BundleUrl, CredentialConfig, Reach, VaultConfig, VaultLogin};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
 use nova_supervisor::identity::{DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, TrustBundles};
+use nova_testkit::endpoint::spec;
+use nova_testkit::tokens::{Key, now, sign};
+use nova_testkit::vault::Vault;
+use nova_testkit::{PATIENCE, issue, until};
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
@@ -67,7 +67,7 @@ impl IdentitySource for Tokens {
 #[test]
 #[ignore = "interop: needs Vault"]
 fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_after_a_panic() {
-    let free = SocketAddr::from(([127, 0, 0, 1], nova_harness::free_port()));
+    let free = SocketAddr::from(([127, 0, 0, 1], nova_testkit::free_port()));
     let ca = DevCa::generate().expect("a CA");
     let certificate = issue(&ca, "spiffe://stores/vault", "localhost");
     let vault = Vault::start_with(Some((&free.to_string(), &certificate)));

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use nova_harness::bundles::{NODE, Node, ONLY_A, X_READS_A, now};
-use nova_harness::endpoint::spec;
-use nova_harness::until;
-use nova_policy::input::{Direction, Input};
+use nova_engine::input::{Direction, Input};
 use nova_supervisor::audit::{AuditSink, Kind, Record};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::config::{AuditConfig, Mode, NodeConfig};
 use nova_supervisor::policy::bundles::Outcome;
 use nova_supervisor::reason::Reason;
+use nova_testkit::bundles::{NODE, Node, ONLY_A, X_READS_A, now};
+use nova_testkit::endpoint::spec;
+use nova_testkit::until;
 
 /// Decides with what is active on `node`, and writes into the log `file`.
 pub(crate) fn decider(node: &Node, file: &Path) -> (Decider, Arc<AuditSink>) {

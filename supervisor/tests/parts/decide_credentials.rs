@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use nova_harness::bundles::{NODE, Node, now};
-use nova_harness::endpoint::spec;
-use nova_policy::data::NodeData;
-use nova_policy::host::Host;
-use nova_policy::input::{Direction, Input};
-use nova_policy::path::CanonicalPath;
+use nova_engine::data::NodeData;
+use nova_engine::input::{Direction, Input};
+use nova_engine::path::CanonicalPath;
+use nova_model::host::Host;
 use nova_supervisor::audit::{Kind, Record};
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::policy::bundles::Outcome;
 use nova_supervisor::reason::Reason;
+use nova_testkit::bundles::{NODE, Node, now};
+use nova_testkit::endpoint::spec;
 use serde_json::{Value, json};
 
 use crate::decide::decider;

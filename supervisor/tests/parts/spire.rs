@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_harness::agent::{Agent, Said, der, message};
-use nova_harness::{PATIENCE, issue};
 use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use nova_supervisor::identity::{
     DevCa, IdentityRequest, IdentitySource, Issued, SelectorTemplate, SpireConfig, SpireSource, SpireTiming,
     Subscription, Svid, SvidState, TokenKeys, TrustBundles,
 };
+use nova_testkit::agent::{Agent, Said, der, message};
+use nova_testkit::{PATIENCE, issue};
 use rcgen::{CertificateParams, CustomExtension, SanType};
 use tokio::sync::watch;
 use tonic::Code;
@@ -199,7 +199,7 @@ async fn an_svid_that_the_agent_replaces_is_not_taken_back_and_no_federated_doma
         let calls = stage.agent.calls();
         let is_told = |svids: &Subscription| svids.has_changed().expect("the source lives");
         stage.agent.say(&selector("a"), Said::Signing);
-        nova_harness::until("the agent is asked again", || stage.agent.calls() > calls || is_told(&svids));
+        nova_testkit::until("the agent is asked again", || stage.agent.calls() > calls || is_told(&svids));
         assert!(!is_told(&svids), "{:?}", *svids.borrow());
         let next = stage.agent.issue(A);
         give(&next);
@@ -230,7 +230,7 @@ async fn withdrawal_survives_failing_calls() {
         let mut svids = stage.subscribe("a");
         ready(&mut svids).await;
         stage.agent.say(&selector("a"), Said::Signing);
-        nova_harness::until("the confirming call", || stage.agent.calls() > 1);
+        nova_testkit::until("the confirming call", || stage.agent.calls() > 1);
         match failure {
             0 => stage.agent.say(&selector("a"), Said::Refusal(Code::PermissionDenied)),
             1 => stage.agent.stop(),
@@ -390,7 +390,7 @@ async fn while_the_agent_is_away_svids_and_roots_stay_and_afterwards_everything_
     stage.agent.stop();
     // An answer that did not come in time may be told first.
     let is_told = || stage.source.warnings().first().is_some_and(|told| told.contains("start SPIRE's agent"));
-    nova_harness::until("the loss is told", is_told);
+    nova_testkit::until("the loss is told", is_told);
     assert!(stage.source.problem().is_none(), "there are roots");
     assert!(!svids.has_changed().expect("the source lives"));
     // Who comes meanwhile waits, and reads why.
@@ -405,7 +405,7 @@ async fn while_the_agent_is_away_svids_and_roots_stay_and_afterwards_everything_
         .await;
     assert!(trusted.same_as(&stage.source.trust_bundles().borrow()));
     assert_ne!(before.certified_key.cert, next.chain);
-    nova_harness::until("nothing is warned of", || stage.source.warnings().is_empty());
+    nova_testkit::until("nothing is warned of", || stage.source.warnings().is_empty());
 }
 
 #[tokio::test]
@@ -422,7 +422,7 @@ async fn an_agent_that_starts_without_its_entries_is_not_believed_at_once() {
         stage.agent.give(&selector("a"), &known);
         let calls = stage.agent.calls();
         stage.agent.start_again();
-        nova_harness::until("it is asked again", || stage.agent.calls() > calls);
+        nova_testkit::until("it is asked again", || stage.agent.calls() > calls);
         // Who comes now is told that there is nothing.
         pending(&mut stage.subscribe("b"), "no entry").await;
         assert!(!svids.has_changed().expect("the source lives"), "and who has an SVID keeps it");
@@ -534,7 +534,7 @@ async fn roots_are_followed_and_another_domain_counts_while_a_workload_is_federa
     stage.agent.trust(&[(DOMAIN, [own.clone(), der(&next)].concat())]);
     stage.trusted(|trusted| trusted.own().to_pem().matches("BEGIN").count() == 2).await;
     stage.agent.trust(&[(DOMAIN, b"no certificate".to_vec())]);
-    nova_harness::until("it is told", || stage.source.warnings().iter().any(|told| told.contains("is not used")));
+    nova_testkit::until("it is told", || stage.source.warnings().iter().any(|told| told.contains("is not used")));
     assert_eq!(stage.source.trust_bundles().borrow().own().to_pem().matches("BEGIN").count(), 2);
     stage.agent.trust(&[(DOMAIN, der(&next))]);
     stage.trusted(|trusted| trusted.own().to_pem() == next.certificate_pem()).await;

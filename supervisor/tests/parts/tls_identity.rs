@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_daemon::follow::Why;
+use nova_daemon::file_watch::Why;
 use nova_proto::ids::{PodUid, TenantId, WorkloadId};
 use nova_supervisor::identity::{
     DevCa, DevSource, FilesSource, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid,

@@ -171,7 +171,7 @@ pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
         .with_safe_default_protocol_versions()
         .expect("versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(nova_harness::any_server::AnyServer));
+        .with_custom_certificate_verifier(Arc::new(nova_testkit::any_server::AnyServer));
     Arc::new(match credential {
         None => builder.with_no_client_auth(),
         Some(Credential { chain, key }) => {

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jsonwebtoken::Algorithm;
 use nova_daemon::part::Part;
-use nova_harness::tokens::{ISSUER, Key, now, service_a, sign};
 use nova_supervisor::config::{BundleUrl, KeySource, Reach, TokenConfig};
 use nova_supervisor::jwt::{Fault, Issuers, Timing};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
+use nova_testkit::tokens::{ISSUER, Key, now, service_a, sign};
 use serde_json::json;
 
 /// Longer than anything here takes on a busy machine.

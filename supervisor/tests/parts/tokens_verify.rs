@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use nova_daemon::part::Parts;
-use nova_harness::tokens::{ISSUER, Key, SERVICE_A, compact, now, service_a, sign};
-use nova_policy::input::Token;
+use nova_engine::input::Token;
 use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;
 use nova_supervisor::jwt::{Fault, Issuers, Timing};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
+use nova_testkit::tokens::{ISSUER, Key, SERVICE_A, compact, now, service_a, sign};
 use serde_json::{Value, json};
 
 /// An issuer whose one key is in a file, pinned to what that key signs with.

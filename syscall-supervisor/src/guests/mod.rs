@@ -10,12 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::audit::Log;
-use nova_daemon::follow::{self, Versions};
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::Versions;
 use nova_daemon::guest::{Accepted, GuestSocket, Listener, Strangers, VsockListener};
 use nova_daemon::metrics::Sheet;
 use nova_daemon::part::Part;
 use nova_daemon::pressure::{AcceptBackoff, Pressure};
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -248,7 +249,7 @@ impl Part for Guests {
     }
 
     fn files(&self) -> Versions {
-        follow::versions([self.config.endpoints.clone()])
+        file_watch::versions([self.config.endpoints.clone()])
     }
 
     fn reload(&self) -> Result<(), String> {

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::follow::{self, Fingerprint};
-use nova_policy::VerifyKeys;
-use nova_policy::profile::{self, Verified};
+use nova_bundle::VerifyKeys;
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::Fingerprint;
+use nova_profile::Verified;
 
 use super::revoked::Revoked;
 use super::serials::Serials;
@@ -51,7 +52,7 @@ impl Folder {
         let mut mistakes: Vec<String> = self.revoked.read(keys, &mut self.serials).into_iter().collect();
         self.files.retain(|path, _| paths.contains(path));
         for path in paths {
-            let version = follow::fingerprint(&path);
+            let version = file_watch::fingerprint(&path);
             if self.files.get(&path).is_some_and(|kept| kept.version == version) {
                 continue;
             }
@@ -148,8 +149,8 @@ fn list(dir: &Path) -> Result<BTreeSet<PathBuf>, String> {
 }
 
 fn approved(path: &Path, keys: &VerifyKeys) -> Result<Approved, String> {
-    let bytes = follow::read(path, MAX_PROFILE).map_err(|error| error.to_string())?;
-    let verified = profile::verify(&bytes, keys).map_err(|error| format!("{}: {error}", path.display()))?;
+    let bytes = file_watch::read(path, MAX_PROFILE).map_err(|error| error.to_string())?;
+    let verified = nova_profile::verify(&bytes, keys).map_err(|error| format!("{}: {error}", path.display()))?;
     let Verified { profile, sha256, approvals, from } = verified;
     Ok(Approved { profile, sha256: sha256.into(), path: path.to_owned(), approvals, from, since: SystemTime::now() })
 }

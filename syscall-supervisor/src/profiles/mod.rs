@@ -18,11 +18,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use nova_daemon::follow::{self, Versions};
+use nova_bundle::VerifyKeys;
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::Versions;
 use nova_daemon::metrics::Sheet;
 use nova_daemon::part::Part;
-use nova_policy::VerifyKeys;
-use nova_policy::profile::Profile;
+use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
 
 use self::folder::Folder;
@@ -133,7 +134,7 @@ impl Profiles {
 
     fn keys(&self) -> Result<(String, VerifyKeys), String> {
         let wrong = |why: String| format!("{why} ([profiles] keys names it)");
-        let bytes = follow::read(&self.config.keys, MAX_KEYS).map_err(|error| wrong(error.to_string()))?;
+        let bytes = file_watch::read(&self.config.keys, MAX_KEYS).map_err(|error| wrong(error.to_string()))?;
         let shown = self.config.keys.display();
         let text = String::from_utf8(bytes).map_err(|_| wrong(format!("{shown} is not UTF-8")))?;
         let keys = VerifyKeys::from_json(&text).map_err(|error| wrong(format!("{shown}: {error}")))?;
@@ -164,8 +165,8 @@ impl Part for Profiles {
     }
 
     fn files(&self) -> Versions {
-        let mut all = follow::versions_in(&self.config.dir);
-        all.extend(follow::versions(self.config.bundle.iter().chain([&self.config.keys]).cloned()));
+        let mut all = file_watch::versions_in(&self.config.dir);
+        all.extend(file_watch::versions(self.config.bundle.iter().chain([&self.config.keys]).cloned()));
         all
     }
 

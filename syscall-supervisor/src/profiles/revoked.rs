@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nova_daemon::follow::{self, Fingerprint};
-use nova_policy::VerifyKeys;
-use nova_policy::bundle::{self, MAX_COMPRESSED, VerifyOptions};
+use nova_bundle::{MAX_COMPRESSED, VerifyKeys, VerifyOptions};
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::Fingerprint;
 use serde_json::Value;
 
 use super::Approved;
@@ -44,7 +44,7 @@ impl Revoked {
     }
 
     fn add(&mut self, path: &Path, keys: &VerifyKeys, serials: &mut Serials) -> Result<(), String> {
-        let version = follow::fingerprint(path);
+        let version = file_watch::fingerprint(path);
         if version.is_none() || version != self.read {
             let (serial, hashes) = serial_and_hashes(path, keys, &self.node)?;
             // An older bundle may still revoke more. It only cannot say that this is all.
@@ -76,12 +76,13 @@ fn serial_of(path: &Path) -> Option<u64> {
 }
 
 fn serial_and_hashes(path: &Path, keys: &VerifyKeys, node: &str) -> Result<(u64, Vec<String>), String> {
-    let bytes = follow::read(path, MAX_COMPRESSED as u64).map_err(|error| error.to_string())?;
+    let bytes = file_watch::read(path, MAX_COMPRESSED as u64).map_err(|error| error.to_string())?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // What is revoked stays so when the bundle has expired.
     let options = VerifyOptions { keys, key_id: None, scope: node, now, stale_grace: u64::MAX, newer_than: None };
     let wrong = |error: String| format!("{}: {error}", path.display());
-    let bundle = bundle::verify(&bytes, &options).map_err(|error| wrong(error.to_string()))?;
+    // Only the data is used here, so the Rego modules are not parsed.
+    let bundle = nova_bundle::verify_with(&bytes, &options, |_, _| Ok(())).map_err(|error| wrong(error.to_string()))?;
     let data: Value = serde_json::from_str(&bundle.data_json()).map_err(|error| wrong(error.to_string()))?;
     let revoked = data["nova"]["revoked_profiles"].as_array();
     let hashes = revoked.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_harness::until;
 use nova_proto::hello::Kind;
 use nova_proto::syscalls::{Answer, File, MESSAGE_MAX, Question, Start};
+use nova_testkit::until;
 
 use super::world::{A, B, GETPID, SYSLOG, Setting, TOKEN, World, X86_64};
 
@@ -57,7 +57,7 @@ fn serves_neighbour_during_syscall_flood() {
     let answered = answered.into_inner();
     waits.sort();
     let nine_of_ten = waits[waits.len() * 9 / 10];
-    nova_harness::latency::report("p90 beside a syscall flood", nine_of_ten, Duration::from_secs(1));
+    nova_testkit::latency::report("p90 beside a syscall flood", nine_of_ten, Duration::from_secs(1));
     let most = 5_000 * (begun.elapsed().as_secs() + 3);
     assert!((15_000..most).contains(&answered), "{answered} answers in {:?}", begun.elapsed());
     let lines: usize = world.lines(&["\"pod_uid\":\"pod-a\""]).iter().map(|line| line.to_string().len()).sum();

@@ -4,8 +4,8 @@
 mod hostile;
 mod world;
 
-use nova_harness::until;
 use nova_proto::syscalls::{Answer, File, Start};
+use nova_testkit::until;
 use serde_json::Value;
 
 use world::{A, B, EXECVE, GETPID, MOUNT, SOCKET, SYSLOG, Setting, World, text};
@@ -288,12 +288,12 @@ fn what_cannot_be_put_on_record_is_refused_unless_the_node_says_otherwise() {
 #[test]
 fn filters_every_thread() {
     let world = World::new(Setting::default());
-    nova_harness::kernel::assert_filtered(world.running.id());
+    nova_testkit::kernel::assert_filtered(world.running.id());
 }
 
 #[test]
 fn warns_without_landlock() {
-    nova_harness::kernel::without_landlock(|| {
+    nova_testkit::kernel::without_landlock(|| {
         let ready = World::new(Setting::default()).ask("ready", &[]);
         assert!(text(&ready).contains("Landlock is not available"), "{ready:?}");
     });

@@ -7,14 +7,13 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_harness::until;
-use nova_policy::bundle::KeyPair;
+use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 use nova_policy::compile::{Options, SourceText};
-use nova_policy::profile::{self, Approvers, Profile, Role};
 use nova_policy::publish::{self, Publish};
-use nova_policy::{SigningKey, VerifyKeys};
+use nova_profile::{Approvers, Profile, Role};
 use nova_proto::hello::{Hello, Kind};
 use nova_proto::syscalls::{Answer, Call, HEAD_LEN, Plan, Question, READS_LOADERS, Start, parse_head};
+use nova_testkit::until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -139,7 +138,7 @@ impl World {
 
     /// The same, after the profile of another signed file.
     pub(crate) fn signed_after(&self, live: Option<&str>, workload: &str, serial: u64, calls: &[&str]) -> String {
-        let live = live.map(|live| profile::verify(live.as_bytes(), &self.release.public).expect("verified"));
+        let live = live.map(|live| nova_profile::verify(live.as_bytes(), &self.release.public).expect("verified"));
         let names: Vec<&str> = calls.iter().copied().chain(["execve"]).collect();
         let profile = json!({
             "version": 1, "tenant": "t", "workload": workload, "image": image(workload), "serial": serial,
@@ -152,9 +151,10 @@ impl World {
         });
         let profile = Profile::parse(profile.to_string().as_bytes()).expect("a profile");
         let approvals = [(Role::Owner, &self.owner, "owner"), (Role::Security, &self.security, "security")]
-            .map(|(role, key, id)| profile::approve(&profile, role, &key.signing, id).expect("approved"));
+            .map(|(role, key, id)| nova_profile::approve(&profile, role, &key.signing, id).expect("approved"));
         let approvers = Approvers { owners: &self.owner.public, security: &self.security.public };
-        profile::sign(&profile, live.as_ref(), &approvals, approvers, &self.release.signing, "release").expect("signed")
+        nova_profile::sign(&profile, live.as_ref(), &approvals, approvers, &self.release.signing, "release")
+            .expect("signed")
     }
 
     /// Puts a file into the profiles folder.

@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nova_policy::decision::{Decision, DecisionReason};
-use nova_policy::engine::Policy;
-use nova_policy::input::Input;
+use nova_engine::decision::{Decision, DecisionReason};
+use nova_engine::engine::Policy;
+use nova_engine::input::Input;
 
 /// Most grants, and most denials, that are kept for one endpoint.
 const ANSWERS: usize = 512;

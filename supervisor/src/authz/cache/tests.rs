@@ -1,9 +1,9 @@
 use std::collections::BTreeMap;
 
-use nova_policy::data::NodeData;
-use nova_policy::host::Host;
-use nova_policy::input::{Peer, Token};
-use nova_policy::path::CanonicalPath;
+use nova_engine::data::NodeData;
+use nova_engine::input::{Peer, Token};
+use nova_engine::path::CanonicalPath;
+use nova_model::host::Host;
 
 use super::*;
 use crate::policy::active::testing::policy;

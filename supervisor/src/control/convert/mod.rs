@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use nova_policy::Host;
-use nova_policy::workloads::{
-    self, Backend, DRAIN_TIMEOUT, DRAIN_TIMEOUT_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS,
-    MAX_DEPENDENCIES, State, Workload,
+use nova_model::host::Host;
+use nova_model::{
+    Backend, DRAIN_TIMEOUT, DRAIN_TIMEOUT_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS, MAX_DEPENDENCIES,
+    State, Workload,
 };
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
@@ -90,7 +90,7 @@ fn convert(message: proto::Endpoint, mistakes: &mut Mistakes) -> Option<Endpoint
     } = message;
     let who = identity(&workload_id, &spiffe_id, mistakes);
     let pod_uid = mistakes.keep(Why::BadPodUid, PodUid::new(pod_uid));
-    let ip = workloads::pod_ip(&workload_ip).map_err(|error| format!("workload_ip: {error}"));
+    let ip = nova_model::pod_ip(&workload_ip).map_err(|error| format!("workload_ip: {error}"));
     let ip = mistakes.keep(Why::BadIp, ip);
     let other_ip = mistakes.keep(Why::BadIp, self::other_ip(ip, &additional_ips));
     let state = self::state(state, mistakes);
@@ -99,7 +99,7 @@ fn convert(message: proto::Endpoint, mistakes: &mut Mistakes) -> Option<Endpoint
     let boot_token = match backend {
         // There is no guest that could show one.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
-        _ => mistakes.keep(Why::BadToken, workloads::boot_token(&boot_token)),
+        _ => mistakes.keep(Why::BadToken, nova_model::boot_token(&boot_token)),
     };
     let (ports, health) = port::ports(ports, backend.as_ref(), mistakes);
     let dependencies = self::dependencies(dependencies, mistakes);
@@ -137,18 +137,18 @@ fn check_isolation(message: &proto::Endpoint, only: Option<&WorkloadId>, mistake
 
 /// The SPIFFE ID must be this workload's: it decides in whose name the supervisor speaks.
 fn identity(workload: &str, spiffe_id: &str, mistakes: &mut Mistakes) -> Option<(WorkloadId, TenantId, SpiffeId)> {
-    let workload = mistakes.keep(Why::BadWorkload, workloads::workload_id(workload));
+    let workload = mistakes.keep(Why::BadWorkload, nova_model::workload_id(workload));
     let spiffe_id = mistakes.keep(Why::BadSpiffeId, SpiffeId::new(spiffe_id));
     let (workload, spiffe_id) = (workload?, spiffe_id?);
     let wrong = || format!("SPIFFE ID {spiffe_id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}");
-    let tenant = mistakes.keep(Why::BadSpiffeId, workloads::tenant_of(&spiffe_id, &workload).ok_or_else(wrong))?;
+    let tenant = mistakes.keep(Why::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(wrong))?;
     Some((workload, tenant, spiffe_id))
 }
 
 fn other_ip(first: Option<IpAddr>, texts: &[String]) -> Result<Option<IpAddr>, String> {
     match texts {
         [] => Ok(None),
-        [text] => workloads::other_pod_ip(first, text).map(Some).map_err(|error| format!("additional_ips: {error}")),
+        [text] => nova_model::other_pod_ip(first, text).map(Some).map_err(|error| format!("additional_ips: {error}")),
         _ => Err(String::from("additional_ips has more than one address; one of the other family is all there can be")),
     }
 }
@@ -176,7 +176,7 @@ fn backend(backend: Option<ProtoBackend>, mistakes: &mut Mistakes) -> Option<Bac
         // The group is for whoever makes the directory; we check the user.
         Some(ProtoBackend::Hybrid(proto::HybridVsock { file, vmm_uid, vmm_gid: _, half_close })) => {
             let wrong = |error| format!("socket file {file:?}: {error}");
-            let file = mistakes.keep(Why::BadSocket, workloads::socket_file(&file).map_err(wrong))?;
+            let file = mistakes.keep(Why::BadSocket, nova_model::socket_file(&file).map_err(wrong))?;
             Some(Backend::Hybrid { file, vmm_uid: Some(vmm_uid), half_close })
         }
         Some(ProtoBackend::Uds(proto::UdsCarrier { file })) => {
@@ -234,7 +234,7 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
         return Err(format!("the host is written {name}"));
     }
     let port = port_number(*port).ok_or("the port is not 1 to 65535")?;
-    let guest_ip = (!guest_ip.is_empty()).then(|| workloads::dependency_ip(guest_ip)).transpose()?;
+    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::dependency_ip(guest_ip)).transpose()?;
     Ok(Dependency { host: name, port, guest_ip })
 }
 
@@ -244,7 +244,7 @@ fn credentials(names: &[String], mistakes: &mut Mistakes) -> BTreeSet<String> {
         let (count, most) = (names.len(), MAX_CREDENTIALS);
         mistakes.add(Why::BadCredential, format!("{count} credentials are more than the {most} that a pod may have"));
     }
-    let names = names.iter().take(MAX_CREDENTIALS).map(|name| workloads::credential_name(name));
+    let names = names.iter().take(MAX_CREDENTIALS).map(|name| nova_model::credential_name(name));
     names.filter_map(|name| mistakes.keep(Why::BadCredential, name)).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Ports of endpoints.
 
 use nova_daemon::report::Mistake;
-use nova_policy::workloads::{
+use nova_model::{
     Backend, HealthCheck, HealthPlan, MAX_PORTS, MAX_TRUSTED_PROXIES, Mode, Port, PortTarget, PortTls, Protocol,
     TrustedProxy, certificate_name, socket_file,
 };

@@ -1,4 +1,4 @@
-use nova_policy::workloads::{HealthCheck, HealthPlan, Mode, PortTarget, PortTls, Protocol};
+use nova_model::{HealthCheck, HealthPlan, Mode, PortTarget, PortTls, Protocol};
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
 
@@ -174,7 +174,7 @@ fn what_a_port_says_of_a_kind_of_tls_that_it_does_not_speak_is_refused() {
     };
     let order = with(Mode::Tls, Proto::Http, all).expect("a tls port may say all of it");
     let tls = PortTls { tls12: true, certificate: Some("edge".into()), strip_token: true };
-    assert_eq!((order.workload.ports[0].mode, &order.workload.ports[0].tls), (workloads::Mode::Tls, &tls));
+    assert_eq!((order.workload.ports[0].mode, &order.workload.ports[0].tls), (nova_model::Mode::Tls, &tls));
     assert!(with(Mode::Mtls, Proto::Http, |p| p.tls12 = true).expect("also mtls").workload.ports[0].tls.tls12);
 }
 
@@ -186,7 +186,7 @@ fn ports_that_lead_nowhere_or_exist_twice_are_refused() {
     assert_eq!(refused(|m| m.ports[0].target_port = 0), Why::BadTarget);
     assert_eq!(refused(|m| m.ports[0].target_port = 70_000), Why::BadTarget);
     assert_eq!(refused(|m| m.ports[0].target_unix = "app.sock".into()), Why::BadTarget);
-    assert!(nova_policy::workloads::socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL has no other name");
+    assert!(nova_model::socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL has no other name");
     for file in ["../x", "a/b", ".", "..", "a b"] {
         let change = |m: &mut proto::Endpoint| {
             m.ports[0].target_port = 0;

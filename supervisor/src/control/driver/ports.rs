@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use nova_policy::workloads::Port;
+use nova_model::Port;
 
 use crate::control::plane::DataPlane;
 use crate::control::state_machine::Failure;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_policy::workloads::{self, HealthCheck, HealthPlan, PortTarget};
+use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use tokio::time::Instant;
 
 use super::events::{Failure, Now, Sick, Step, Svid};
@@ -112,7 +112,7 @@ impl Following {
         }
         let is_lost = is_gone && self.was_there;
         self.was_there |= !is_gone;
-        self.app.note(result, &self.order.health, self.order.state == workloads::State::Ready);
+        self.app.note(result, &self.order.health, self.order.state == nova_model::State::Ready);
         self.turn = Turn::Ports;
         let open = Step::Open { order: Arc::clone(&self.order), listen: self.door == Door::Open };
         is_lost.then_some(Step::GuestLost).into_iter().chain([open]).collect()
@@ -192,7 +192,7 @@ impl Following {
                     "every call is refused, since the audit log cannot be written: `nova-supervisor ready` says why";
                 (self.phase_in_vain(), Why::AuditUnavailable, refused)
             }
-            State::Good if order.state == workloads::State::Pending => {
+            State::Good if order.state == nova_model::State::Pending => {
                 (Phase::Healthy, Why::WaitingForOrder, "waiting for READY")
             }
             State::Good => return None,

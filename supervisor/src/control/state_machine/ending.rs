@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 use tokio::time::Instant;
 
 use super::events::{End, Now, Step};

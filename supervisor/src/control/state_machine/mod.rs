@@ -30,7 +30,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 use tokio::time::Instant;
 
 use self::app::Following;

@@ -1,6 +1,6 @@
 //! What only one endpoint can own: its address, and its guest. A workload id belongs to one tenant.
 
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 
 use crate::control::order::Key;
 use crate::control::why::Why;

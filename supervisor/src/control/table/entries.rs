@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use nova_policy::workloads::Backend;
+use nova_model::Backend;
 use nova_proto::ids::{PodUid, WorkloadId};
 
 use super::Fate;

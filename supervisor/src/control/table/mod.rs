@@ -21,7 +21,7 @@ mod snapshot;
 mod tests;
 mod waiting;
 
-use nova_policy::workloads::State;
+use nova_model::State;
 use nova_proto::ids::PodUid;
 
 use self::conflict::conflict;

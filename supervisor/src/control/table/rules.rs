@@ -1,6 +1,6 @@
 //! What an update may change, and the words in which it is refused.
 
-use nova_policy::workloads::State;
+use nova_model::State;
 
 use super::entries::Entry;
 use super::{Action, Fate, Verdict};

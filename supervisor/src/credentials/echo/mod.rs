@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use http::HeaderMap;
 use memchr::memmem;
-use nova_policy::data::CredentialForm;
+use nova_engine::data::CredentialForm;
 use zeroize::Zeroizing;
 
 pub use self::search::{Said, Search};

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::HeaderValue;
-use nova_policy::data::Places;
+use nova_engine::data::Places;
 use proptest::prelude::*;
 
 use super::*;

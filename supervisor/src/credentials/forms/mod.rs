@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Uri, header};
-use nova_policy::data::{BodyKind, CredentialForm};
+use nova_engine::data::{BodyKind, CredentialForm};
 use zeroize::Zeroizing;
 
 use super::fault::Fault;

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use nova_policy::data::{BodyKind, Places};
+use nova_engine::data::{BodyKind, Places};
 use zeroize::Zeroizing;
 
 use super::{Body, HEAD_MAX, holds_placeholder, is_parameter, set_target};

@@ -22,10 +22,10 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::follow::{Versions, versions};
+use nova_daemon::file_watch::{Versions, versions};
 use nova_daemon::part::Part;
 use nova_daemon::secrets;
-use nova_policy::workloads::Workload;
+use nova_model::Workload;
 use nova_proto::ids::{TenantId, WorkloadId};
 use tokio::sync::Notify;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nova_daemon::follow::EVERY;
+use nova_daemon::file_watch::EVERY;
 
 use super::plan::{Plan, Round};
 use super::question::{Fault, Store};

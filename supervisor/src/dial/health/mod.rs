@@ -5,7 +5,7 @@ mod http;
 
 use std::time::Duration;
 
-use nova_policy::workloads::{Backend, HealthCheck, Port};
+use nova_model::{Backend, HealthCheck, Port};
 use tokio::io::AsyncWriteExt;
 
 use crate::endpoint::EndpointSpec;

@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
 use nova_daemon::part::Part;
-use nova_daemon::{causes, follow};
-use nova_policy::data::EgressTarget;
-use nova_policy::host::Host;
+use nova_daemon::{causes, file_watch};
+use nova_engine::data::EgressTarget;
+use nova_model::host::Host;
 use rustls::ClientConfig;
 
 use super::resolve::Sources;
@@ -217,8 +217,8 @@ impl Part for Parent {
         format!("proxy {}", self.config.name)
     }
 
-    fn files(&self) -> follow::Versions {
-        follow::versions(self.config.ca.iter().chain(&self.config.credential).cloned())
+    fn files(&self) -> file_watch::Versions {
+        file_watch::versions(self.config.ca.iter().chain(&self.config.credential).cloned())
     }
 
     fn reload(&self) -> Result<(), String> {

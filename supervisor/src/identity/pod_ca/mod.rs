@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwapOption;
-use nova_daemon::follow::{Versions, versions};
+use nova_daemon::file_watch::{Versions, versions};
 use nova_daemon::part::Part;
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;

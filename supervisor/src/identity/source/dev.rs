@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::causes;
-use nova_policy::workloads::spiffe_id;
+use nova_model::spiffe_id;
 use tokio::sync::watch;
 
 use crate::identity::subscription::Subscribers;

@@ -11,7 +11,7 @@ use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::causes;
-use nova_daemon::follow::{Changes, EVERY, Why, versions_in};
+use nova_daemon::file_watch::{Changes, EVERY, Why, versions_in};
 use tokio::sync::{Notify, watch};
 
 use crate::identity::disk::{Access, name, read};

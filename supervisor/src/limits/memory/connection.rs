@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use nova_daemon::sys::Owner;
+use nova_alloc::Owner;
 
 use super::callers::{Caller, Callers, PIECE};
 

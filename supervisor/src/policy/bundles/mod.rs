@@ -11,7 +11,7 @@ mod store;
 mod verifier;
 
 /// Largest bundle or file of keys that is read: what the verifier would unpack at most.
-pub const MAX_BYTES: u64 = nova_policy::bundle::MAX_COMPRESSED as u64;
+pub const MAX_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 
 pub use feed::{BundleFeed, OnActivate, Outcome};
 pub use http::{FetchError, Timing};

@@ -1,8 +1,8 @@
 //! Why a bundle was not taken.
 
-use nova_daemon::follow::ReadError;
-use nova_policy::bundle::{BundleError, KeyError};
-use nova_policy::engine::LoadError;
+use nova_bundle::{BundleError, KeyError};
+use nova_daemon::file_watch::ReadError;
+use nova_engine::engine::LoadError;
 use thiserror::Error;
 
 use super::http::FetchError;

@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use nova_daemon::files;
-use nova_daemon::follow::{self, ReadError};
+use nova_daemon::file_watch::ReadError;
+use nova_daemon::{file_watch, files};
 use thiserror::Error;
 
 use super::MAX_BYTES;
@@ -115,7 +115,7 @@ impl BundleStore {
     /// # Errors
     /// When there is none, or it cannot be read.
     pub fn read(&self, serial: u64) -> Result<Vec<u8>, ReadError> {
-        follow::read(&self.path(serial), MAX_BYTES)
+        file_watch::read(&self.path(serial), MAX_BYTES)
     }
 
     /// Puts a bundle on disk, so that it is there whole, or not at all, whatever happens; and drops the oldest ones.

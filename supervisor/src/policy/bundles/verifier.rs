@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_daemon::follow;
-use nova_policy::bundle::{self, VerifiedBundle, VerifyKeys, VerifyOptions};
-use nova_policy::engine::Policy;
-use nova_policy::workloads::DEV_TRUST_DOMAIN;
+use nova_bundle::{VerifiedBundle, VerifyKeys, VerifyOptions};
+use nova_daemon::file_watch;
+use nova_engine::engine::Policy;
+use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::WorkloadId;
 
 use super::MAX_BYTES;
@@ -53,7 +53,7 @@ impl Verifier {
 
     /// Verifies a bundle that may be past its expiry by `grace`.
     pub(super) fn check(&self, bytes: &[u8], now: SystemTime, grace: Duration) -> Result<VerifiedBundle, Refusal> {
-        let keys = follow::read(&self.keys, MAX_BYTES).map_err(Refusal::Keys)?;
+        let keys = file_watch::read(&self.keys, MAX_BYTES).map_err(Refusal::Keys)?;
         let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(Refusal::KeyForm)?;
         let options = VerifyOptions {
             keys: &keys,
@@ -63,7 +63,7 @@ impl Verifier {
             stale_grace: grace.as_secs(),
             newer_than: None,
         };
-        let bundle = bundle::verify(bytes, &options).map_err(Refusal::Bundle)?;
+        let bundle = nova_engine::verify(bytes, &options).map_err(Refusal::Bundle)?;
         let own = self.dedicated.as_ref().map(WorkloadId::as_str);
         match bundle.manifest().only() {
             Some(only) if own != Some(only) => Err(Refusal::ForOneWorkload(only.to_owned())),

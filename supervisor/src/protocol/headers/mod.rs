@@ -8,7 +8,7 @@ mod names;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub use names::add_identity;
-use nova_policy::never::is_override;
+use nova_engine::never::is_override;
 
 use names::{CONNECTION_FIELDS, is_for_proxies, is_identity, spelling};
 

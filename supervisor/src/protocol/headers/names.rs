@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use http::{HeaderName, header};
-use nova_policy::never::Spelling;
+use nova_engine::never::Spelling;
 
 /// Headers that belong to one connection, whatever `Connection` says.
 pub(super) static CONNECTION_FIELDS: [HeaderName; 7] = [

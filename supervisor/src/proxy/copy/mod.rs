@@ -8,6 +8,3 @@ pub(crate) mod stream;
 pub use exchange::{Answered, Forward, forward, upgrade};
 pub use side::Side;
 pub use stream::{Bounds, Outcome, both_ways};
-
-#[cfg(test)]
-pub(crate) use stream::tests;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nova_policy::input::Input;
+use nova_engine::input::Input;
 use nova_proto::icmp::{Echo, LEN, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

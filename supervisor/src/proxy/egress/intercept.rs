@@ -11,7 +11,7 @@
 use std::io;
 use std::time::Duration;
 
-use nova_policy::host::Host;
+use nova_model::host::Host;
 use rustls::{AlertDescription, Error};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;

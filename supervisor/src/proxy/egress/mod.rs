@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nova_daemon::guest::{self, HelloFailure};
 use nova_daemon::unix::UnixStream;
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 use nova_proto::framed::Channel;
 use nova_proto::hello::Kind as HelloKind;
 use nova_proto::ids::PodUid;

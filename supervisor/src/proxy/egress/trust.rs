@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_policy::data::EgressTarget;
-use nova_policy::engine::Policy;
+use nova_engine::data::EgressTarget;
+use nova_engine::engine::Policy;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;

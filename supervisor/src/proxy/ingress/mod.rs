@@ -19,8 +19,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use nova_policy::input::{Direction, Input, Peer};
-use nova_policy::workloads::Protocol;
+use nova_engine::input::{Direction, Input, Peer};
+use nova_model::Protocol;
 use tokio::net::TcpStream;
 
 use crate::audit::AuditSink;

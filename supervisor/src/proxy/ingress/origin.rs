@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use nova_policy::workloads::{ProxyPeer, TrustedProxy};
+use nova_model::{ProxyPeer, TrustedProxy};
 
 use crate::conn::Caller;
 use crate::protocol::headers::XFF;

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nova_policy::workloads::{Port, Protocol};
+use nova_model::{Port, Protocol};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
 use tokio::net::TcpStream;
@@ -218,7 +218,7 @@ async fn unless_needed<T>(
 
 #[cfg(test)]
 mod tests {
-    use nova_policy::workloads::{HealthCheck, Mode, PortTarget, PortTls};
+    use nova_model::{HealthCheck, Mode, PortTarget, PortTls};
     use nova_proto::ids::PortName;
 
     use super::*;

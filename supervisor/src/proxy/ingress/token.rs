@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderValue, header};
-use nova_policy::data::IngressPort;
-use nova_policy::engine::Policy;
-use nova_policy::input::Input;
+use nova_engine::data::IngressPort;
+use nova_engine::engine::Policy;
+use nova_engine::input::Input;
 
 use super::Ingress;
 use crate::audit::Record;

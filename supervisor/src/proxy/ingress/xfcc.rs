@@ -45,7 +45,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::SystemTime;
 
-    use nova_policy::host::Host;
+    use nova_model::host::Host;
     use rustls::pki_types::UnixTime;
 
     use super::*;

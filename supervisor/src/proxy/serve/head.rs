@@ -1,9 +1,9 @@
 //! Heads of requests: what is checked of them, and how they name their destination, whatever the direction.
 
 use http::{HeaderValue, Method, Uri, Version, header, request};
-use nova_policy::input::Input;
-use nova_policy::never;
-use nova_policy::path::CanonicalPath;
+use nova_engine::input::Input;
+use nova_engine::never;
+use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
 use crate::conn::HttpBounds;

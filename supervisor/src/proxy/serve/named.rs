@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use http::HeaderValue;
-use nova_policy::host::Authority;
+use nova_model::host::Authority;
 
 use crate::reason::Reason;
 

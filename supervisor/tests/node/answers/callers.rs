@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{HTTPS, Node, Tls, Upstream, X, config, dial, read_answer_to, read_request, until};
+use nova_testkit::{HTTPS, Node, Tls, Upstream, X, config, dial, read_answer_to, read_request, until};
 
 use super::support::{OPEN, PLAIN, answer, numbered, start};
 

@@ -3,9 +3,9 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_harness::h2::{Event, H2};
-use nova_harness::secure::{Host, TlsServer, speaks};
-use nova_harness::{A, HTTPS, Node, Upstream, X, header, read_answer, read_answer_to, read_head};
+use nova_testkit::h2::{Event, H2};
+use nova_testkit::secure::{Host, TlsServer, speaks};
+use nova_testkit::{A, HTTPS, Node, Upstream, X, header, read_answer, read_answer_to, read_head};
 
 use super::support::{certificate, fields, start, tunnel};
 

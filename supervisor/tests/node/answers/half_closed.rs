@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_harness::{HTTPS, Upstream, X, dial};
+use nova_testkit::{HTTPS, Upstream, X, dial};
 
 use super::support::{PLAIN, start};
 

@@ -1,8 +1,8 @@
 //! Heads of answers: as long as the endpoint says, in both versions of HTTP.
 
-use nova_harness::h2::{self, Event, H2};
-use nova_harness::secure::{Host, serve_h1, serve_h2, speaks};
-use nova_harness::{A, HTTPS, Node, Plan, RULES, X, is, read_request};
+use nova_testkit::h2::{self, Event, H2};
+use nova_testkit::secure::{Host, serve_h1, serve_h2, speaks};
+use nova_testkit::{A, HTTPS, Node, Plan, RULES, X, is, read_request};
 use serde_json::json;
 
 use super::support::{H2_FIRST, ask, certificate};

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_harness::h2::{Event, GOAWAY, H2};
-use nova_harness::secure::{Host, speaks};
-use nova_harness::{A, HTTPS, Link, Node, RULES, Upstream, X, read_answer, read_request, rows};
+use nova_testkit::h2::{Event, GOAWAY, H2};
+use nova_testkit::secure::{Host, speaks};
+use nova_testkit::{A, HTTPS, Link, Node, RULES, Upstream, X, read_answer, read_request, rows};
 use serde_json::json;
 
 use super::support::{H2_FIRST, certificate, start, tunnel};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_harness::h2::H2;
-use nova_harness::{A, Answer, Link, Node, Plan, Shared, X, issue, read_answer, read_head, read_request};
 use nova_supervisor::identity::Issued;
+use nova_testkit::h2::H2;
+use nova_testkit::{A, Answer, Link, Node, Plan, Shared, X, issue, read_answer, read_head, read_request};
 use serde_json::json;
 
 /// Ports of service-a on which HTTP is spoken: without TLS, and in TLS without a certificate of the caller.

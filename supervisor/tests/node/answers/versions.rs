@@ -1,8 +1,8 @@
 //! Hosts that answer well in HTTP/1.1 and not in HTTP/2.
 
-use nova_harness::h2::{Event, GOAWAY, H2};
-use nova_harness::secure::{Connection, Host, TlsServer, serve_h1, speaks};
-use nova_harness::{B, Node, RULES, X};
+use nova_testkit::h2::{Event, GOAWAY, H2};
+use nova_testkit::secure::{Connection, Host, TlsServer, serve_h1, speaks};
+use nova_testkit::{B, Node, RULES, X};
 
 use super::support::{H2_FIRST, ask, certificate, start, tunnel};
 
@@ -35,7 +35,7 @@ fn host(node: &Node, fault: (&'static str, &'static str)) -> Host {
                 return;
             }
             h2.headers(stream, &[(":status", "200"), fault], false);
-            let _ = h2.try_bytes(&nova_harness::h2::frame(0, 1, stream, b"fine"));
+            let _ = h2.try_bytes(&nova_testkit::h2::frame(0, 1, stream, b"fine"));
         }
     };
     Host::start(&format!("{}:9443", node.ip(80)), speaks(&certificate(node), H2_FIRST), serve)
@@ -57,7 +57,7 @@ fn a_host_whose_http2_does_not_work_is_reached_in_http1_and_that_is_remembered()
         for _ in 0..6 {
             assert_eq!(ask(&mut node.proxy(X), "GET", url, "\r\n").status, 200, "{fault:?}");
         }
-        node.publish(nova_harness::RULES);
+        node.publish(nova_testkit::RULES);
         let mut h2 = tunnel(&node, "api.test:9443");
         for stream in [1, 3, 5] {
             h2.headers(stream, &super::support::fields("GET", "api.test:9443", "/v1/a"), true);

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-use nova_harness::h2::{Event, find, head};
-use nova_harness::secure::{Host, speaks};
-use nova_harness::{A, HTTPS, Link, Node, Upstream, X, dial, read_head, read_request};
+use nova_testkit::h2::{Event, find, head};
+use nova_testkit::secure::{Host, speaks};
+use nova_testkit::{A, HTTPS, Link, Node, Upstream, X, dial, read_head, read_request};
 
 use super::support::{PLAIN, certificate, start};
 
@@ -71,7 +71,7 @@ fn a_status_without_a_phrase_in_http2_gets_no_other_one_in_http1() {
     let node = start();
     let _host =
         Host::start(&format!("{}:9443", node.ip(80)), speaks(&certificate(&node), &["h2"]), |connection, tls| {
-            nova_harness::secure::serve_h2(connection, tls, |_, _| vec![(":status", "999")]);
+            nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "999")]);
         });
     let mut link = node.proxy(X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\n\r\n");

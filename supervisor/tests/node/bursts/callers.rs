@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Bytes;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use nova_harness::{HTTPS, RAW, config};
+use nova_testkit::{HTTPS, RAW, config};
 
 use super::calls::{Answer, ask, dial, echo, secure};
 use super::crowd::{MANY, all};

@@ -39,10 +39,10 @@ pub(crate) async fn ask_on(
     stream.flush().await?;
     let head = read_head(stream).await?;
     let status = head.get(9..12).and_then(|code| code.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
-    let length = nova_harness::header(&head, "content-length").and_then(|length| length.parse().ok());
+    let length = nova_testkit::header(&head, "content-length").and_then(|length| length.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await?;
-    let stays = nova_harness::header(&head, "connection").is_none_or(|said| !said.eq_ignore_ascii_case("close"));
+    let stays = nova_testkit::header(&head, "connection").is_none_or(|said| !said.eq_ignore_ascii_case("close"));
     Ok(((status, String::from_utf8_lossy(&body).into_owned()), stays))
 }
 

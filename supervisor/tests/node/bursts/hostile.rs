@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use nova_harness::{self, A, HTTPS, Node, Plan, Tls, is, read_head, read_request, until};
+use nova_testkit::{self, A, HTTPS, Node, Plan, Tls, is, read_head, read_request, until};
 use serde_json::json;
 
 use super::stage::{PLAIN, Stage};
@@ -13,7 +13,7 @@ use super::stage::{PLAIN, Stage};
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
 fn connect(node: &Node, from: u8, port: u16) -> Option<TcpStream> {
-    nova_harness::dial(&node.ip(from), &format!("{}:{port}", node.ip(21))).ok()
+    nova_testkit::dial(&node.ip(from), &format!("{}:{port}", node.ip(21))).ok()
 }
 
 /// Asserts that a request from the address `from` succeeds.
@@ -24,13 +24,13 @@ fn is_served(node: &Node, from: u8) {
         match Tls::connect(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21)), Some(&x)) {
             Ok(tls) => break tls,
             // Behind the address of the silent ones it may be taken for one of them until it has said a word.
-            Err(_) if from == 99 && began.elapsed() < nova_harness::PATIENCE => {}
+            Err(_) if from == 99 && began.elapsed() < nova_testkit::PATIENCE => {}
             Err(error) => panic!("{from}: {error:?}"),
         }
     };
     assert_eq!(tls.ask(GET).status, 200);
     // Silent connections time out after ten seconds.
-    nova_harness::latency::report("request beside hostile clients", began.elapsed(), Duration::from_secs(8));
+    nova_testkit::latency::report("request beside hostile clients", began.elapsed(), Duration::from_secs(8));
 }
 
 #[test]

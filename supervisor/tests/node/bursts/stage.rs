@@ -10,9 +10,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use nova_harness::muxer::target_ports;
-use nova_harness::relay::Relay;
-use nova_harness::{A, Node, Plan, RULES, X, many_descriptors, until};
+use nova_testkit::muxer::target_ports;
+use nova_testkit::relay::Relay;
+use nova_testkit::{A, Node, Plan, RULES, X, many_descriptors, until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};

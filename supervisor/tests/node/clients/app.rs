@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 
-use nova_harness::{PATIENCE, header, read_head};
+use nova_testkit::{PATIENCE, header, read_head};
 
 /// How many calls of `/v1/orders/together` wait for each other.
 pub(crate) const TOGETHER: usize = 8;

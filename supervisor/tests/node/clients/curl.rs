@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use nova_harness::programs::run;
+use nova_testkit::programs::run;
 use serde_json::{Value, json};
 
 use super::app::{BODY, TOGETHER};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use nova_harness::programs::{Ended, GrpcApp, go_clients, installed, run};
-use nova_harness::{Node, is};
+use nova_testkit::programs::{Ended, GrpcApp, go_clients, installed, run};
+use nova_testkit::{Node, is};
 use serde_json::{Value, json};
 
 use super::stage::{EDGE, MTLS, NAME, Way, node};
@@ -83,7 +83,7 @@ fn grpc_go_passes_the_interoperability_cases_and_reads_denials_as_status_7() {
     // A cancelled stream ends in the app a moment after the client has gone on. One has a deadline of a millisecond, and
     // may not get that far.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
-    nova_harness::until("all streams have ended in the app", || once("FullDuplexCall") >= 13 && cancelled());
+    nova_testkit::until("all streams have ended in the app", || once("FullDuplexCall") >= 13 && cancelled());
     node.audited_once(|line| is(line, &[("kind", "connection"), ("direction", "ingress")]));
     let seen = app.calls();
     assert_eq!(once("EmptyCall"), 2);

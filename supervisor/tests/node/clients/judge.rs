@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nova_harness::{header, is};
+use nova_testkit::{header, is};
 use serde_json::{Value, json};
 
 use super::app::{App, BODY, Seen, TOGETHER};

@@ -13,7 +13,7 @@ mod tls;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nova_harness::programs::{go_clients, installed, java_program, run, script};
+use nova_testkit::programs::{go_clients, installed, java_program, run, script};
 
 use judge::{Abilities, judge};
 use stage::{EDGE, MTLS, PLAIN, Way};

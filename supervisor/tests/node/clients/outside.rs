@@ -5,8 +5,8 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
-use nova_harness::programs::{Running, go_clients};
-use nova_harness::{Link, Node, X, issue, read_answer, read_head};
+use nova_testkit::programs::{Running, go_clients};
+use nova_testkit::{Link, Node, X, issue, read_answer, read_head};
 use serde_json::Value;
 
 const HOST: &str = "api.test:9443";

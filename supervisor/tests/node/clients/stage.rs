@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use nova_harness::{Node, Plan, muxer};
 use nova_supervisor::identity::DevCa;
+use nova_testkit::{Node, Plan, muxer};
 use serde_json::json;
 
 use super::app::App;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_harness::Node;
-use nova_harness::programs::{Ended, installed, run, run_on};
+use nova_testkit::Node;
+use nova_testkit::programs::{Ended, installed, run, run_on};
 
 use super::stage::{self, EDGE, MTLS, NAME, Way};
 

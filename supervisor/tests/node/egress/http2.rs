@@ -1,7 +1,7 @@
 //! HTTP/2 by prior knowledge inside a tunnel.
 
-use nova_harness::h2::{self, CANCEL, Event, H2, NO_ERROR};
-use nova_harness::{Link, Node, RULES, Upstream, is, rows, until};
+use nova_testkit::h2::{self, CANCEL, Event, H2, NO_ERROR};
+use nova_testkit::{Link, Node, RULES, Upstream, is, rows, until};
 use serde_json::json;
 
 use super::ways::connect;

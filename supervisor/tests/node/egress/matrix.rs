@@ -1,6 +1,6 @@
 //! Every L7 case on every way out to every kind of destination: rules that hold on one way hold on all.
 
-use nova_harness::{is, until};
+use nova_testkit::{is, until};
 
 use super::cases::{self, Case, Fate};
 use super::ways::{Said, Way};

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use nova_harness::{self, HTTPS, Link, Node, Plan, X, header, is, read_answer, read_head, token, until};
+use nova_testkit::{self, HTTPS, Link, Node, Plan, X, header, is, read_answer, read_head, token, until};
 use rustls::ClientConnection;
 use serde_json::{Value, json};
 
@@ -112,7 +112,7 @@ fn udp_is_refused_however_it_is_asked_for() {
 /// What an app gets back that begins TLS, and the end of its connection.
 fn told(mut link: Link) -> String {
     let name = "service-a.t.nova".try_into().expect("a name");
-    let mut client = ClientConnection::new(nova_harness::config(None), name).expect("a client");
+    let mut client = ClientConnection::new(nova_testkit::config(None), name).expect("a client");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("written");
     link.send(&hello);
@@ -156,7 +156,7 @@ fn tls_to_a_workload_is_answered_with_the_advice_to_use_http() {
 fn a_dependency_that_the_endpoint_does_not_have_is_named_in_the_log() {
     let node = Node::start();
     let mut link = node.guest(X).connect();
-    link.write_all(&nova_harness::hello(2, false, token(X), "db.test:5432")).expect("sent");
+    link.write_all(&nova_testkit::hello(2, false, token(X), "db.test:5432")).expect("sent");
     let line = node.audited_once(|line| is(line, &[("reason", "bad_destination"), ("detail", "undeclared")]));
     assert_eq!(line["fault"], "the endpoint has no dependency db.test:5432", "{line}");
 }

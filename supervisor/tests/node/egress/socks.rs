@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{Link, Node, Upstream, X, is};
+use nova_testkit::{Link, Node, Upstream, X, is};
 
 use super::ways::{named, socks_request};
 

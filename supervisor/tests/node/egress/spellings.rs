@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::h2::{Event, H2, find};
-use nova_harness::{self, Node, Upstream, X, read_answer, read_request};
+use nova_testkit::h2::{Event, H2, find};
+use nova_testkit::{self, Node, Upstream, X, read_answer, read_request};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// Answers each request with its target.
@@ -38,7 +38,7 @@ fn a_target_without_a_path_is_its_host_and_a_query() {
 #[test]
 fn a_query_that_http_2_cannot_say_goes_in_http_1_to_a_host_that_speaks_both() {
     let node = Node::start();
-    let mut config = ServerConfig::clone(&nova_harness::server_config(&nova_harness::issue(
+    let mut config = ServerConfig::clone(&nova_testkit::server_config(&nova_testkit::issue(
         &node.web,
         "spiffe://web/host",
         "api.test",

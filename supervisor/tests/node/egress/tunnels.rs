@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_harness::{self, Link, Node, Upstream, X, is, read_answer, read_head};
+use nova_testkit::{self, Link, Node, Upstream, X, is, read_answer, read_head};
 use rustls::ClientConnection;
 
 use super::ways::connect;
@@ -118,13 +118,13 @@ fn requests_to_the_proxy_itself_are_refused_with_help_and_the_next_one_is_served
     assert!(text.starts_with("HTTP/1.0 200"), "{text}");
     // HTTP/2 to the proxy itself is no form that it takes.
     let mut link = world.node.proxy(X);
-    link.send(nova_harness::h2::PREFACE);
+    link.send(nova_testkit::h2::PREFACE);
     assert_eq!(read_answer(&mut link).expect("an answer").status, 400);
 }
 
 fn client_hello(name: &str) -> Vec<u8> {
     let name = name.to_owned().try_into().expect("a name");
-    let mut client = ClientConnection::new(nova_harness::config(None), name).expect("a client");
+    let mut client = ClientConnection::new(nova_testkit::config(None), name).expect("a client");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("written");
     hello
@@ -158,11 +158,11 @@ fn tls_that_names_another_host_or_nobody_is_closed_before_a_byte_of_it_is_sent_o
     let hello = client_hello("tcp.test");
     let mut link = node.proxy(X);
     link.send([head.as_bytes(), &hello].concat());
-    nova_harness::until("the hello arrives", || *got.lock().expect("no panic") == hello);
+    nova_testkit::until("the hello arrives", || *got.lock().expect("no panic") == hello);
     got.lock().expect("no panic").clear();
     let mut link = tunnel(&node, head);
     hello.iter().for_each(|byte| link.send([*byte]));
-    nova_harness::until("the hello arrives again", || *got.lock().expect("no panic") == hello);
+    nova_testkit::until("the hello arrives again", || *got.lock().expect("no panic") == hello);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn bytes_of_no_protocol_pass_where_the_connection_is_granted_and_nowhere_else() 
     for first in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"*1\r\n$4\r\nPING\r\n\r\n"] {
         let mut link = connect(&world.node, Target::Plain);
         link.send(first);
-        let id = nova_harness::read_answer(&mut link).expect("an answer").decision_id();
+        let id = nova_testkit::read_answer(&mut link).expect("an answer").decision_id();
         link.wait_closed();
         let line = world.node.audited_once(|line| line["decision_id"] == id);
         assert!(is(&line, &[("reason", "malformed"), ("verdict", "deny")]), "{line}");

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{Link, X, is, read_head, until};
+use nova_testkit::{Link, X, is, read_head, until};
 
 use super::ways::connect;
 use super::world::{Target, World};
@@ -11,9 +11,9 @@ const SOCKETS: &str = "  - {id: sockets, tenant: t, from: {workload: x}, to: {ex
 const HANDSHAKE: &str = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-fn world() -> (World, nova_harness::Upstream) {
+fn world() -> (World, nova_testkit::Upstream) {
     let world = World::with(SOCKETS, &[("ws.test", "NET.80")]);
-    let upstream = nova_harness::Upstream::start(&format!("{}:8081", world.node.ip(80)), |mut stream| {
+    let upstream = nova_testkit::Upstream::start(&format!("{}:8081", world.node.ip(80)), |mut stream| {
         let Ok(head) = read_head(&mut stream) else { return };
         assert!(head.to_ascii_lowercase().contains("upgrade: websocket\r\n"), "{head}");
         // The first frame comes glued to the 101.
@@ -67,7 +67,7 @@ fn a_granted_websocket_carries_frames_that_come_with_the_heads() {
     let mut link = world.node.proxy(X);
     link.send(format!("GET http://ws.test:8081/chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     carries(&mut link);
-    world.node.publish(nova_harness::RULES);
+    world.node.publish(nova_testkit::RULES);
     link.wait_closed();
     world.node.audited_once(|line| is(line, &[("kind", "close"), ("close", "policy_revoked")]));
     until("nothing is left open", || world.node.open("x") == 0);
@@ -83,9 +83,9 @@ fn a_client_that_offers_h2c_with_every_request_is_answered_in_http_1_1() {
         link.send(format!(
             "GET http://plain.test:8080/v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"
         ));
-        assert_eq!(nova_harness::read_answer(&mut link).expect("an answer").status, 200);
+        assert_eq!(nova_testkit::read_answer(&mut link).expect("an answer").status, 200);
         inside.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
-        assert_eq!(nova_harness::read_answer(&mut inside).expect("an answer").status, 200);
+        assert_eq!(nova_testkit::read_answer(&mut inside).expect("an answer").status, 200);
     }
     let seen = world.seen().concat().to_ascii_lowercase();
     assert!(!seen.contains("upgrade") && !seen.contains("http2-settings"), "{seen}");

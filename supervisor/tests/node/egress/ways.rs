@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::h2::{H2, Reply};
-use nova_harness::{Answer, Link, Node, X, read_answer_to, read_head, token};
+use nova_testkit::h2::{H2, Reply};
+use nova_testkit::{Answer, Link, Node, X, read_answer_to, read_head, token};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};

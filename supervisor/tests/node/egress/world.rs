@@ -4,8 +4,8 @@ use std::io::Read;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-use nova_harness::h2::{Event, H2, find};
-use nova_harness::{self, A, HTTPS, Node, Plan, Shared, Upstream, X, read_request, token};
+use nova_testkit::h2::{Event, H2, find};
+use nova_testkit::{self, A, HTTPS, Node, Plan, Shared, Upstream, X, read_request, token};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
@@ -147,7 +147,7 @@ fn plain(node: &Node, seen: &Shared<Vec<String>>) -> Upstream {
 }
 
 fn with_tls(node: &Node, target: Target, seen: &Shared<Vec<String>>) -> Upstream {
-    let config = nova_harness::server_config(&nova_harness::issue(&node.web, "spiffe://web/host", target.host()));
+    let config = nova_testkit::server_config(&nova_testkit::issue(&node.web, "spiffe://web/host", target.host()));
     let seen = Arc::clone(seen);
     Upstream::start(&format!("{}:{}", node.ip(80), target.port()), move |stream| {
         let server = ServerConnection::new(Arc::clone(&config)).expect("a server");

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use nova_harness::is;
-use nova_harness::programs::{GrpcApp, go_clients, installed, java_program, run, run_with, script};
+use nova_testkit::is;
+use nova_testkit::programs::{GrpcApp, go_clients, installed, java_program, run, run_with, script};
 use serde_json::{Value, json};
 
 use super::stage::{GRPC, PLAIN, SECURE, Stage};

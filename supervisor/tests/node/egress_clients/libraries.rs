@@ -3,8 +3,8 @@
 
 use std::process::Stdio;
 
-use nova_harness::programs::{python_with, run_with, script};
-use nova_harness::{Upstream, is};
+use nova_testkit::programs::{python_with, run_with, script};
+use nova_testkit::{Upstream, is};
 use serde_json::{Value, json};
 
 use super::stage::{AWAY, PLAIN, SECURE, Stage};

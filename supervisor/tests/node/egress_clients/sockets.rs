@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use nova_harness::header;
+use nova_testkit::header;
 
 /// Of RFC 6455 section 1.3.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

@@ -5,8 +5,8 @@ use std::fs;
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 
-use nova_harness::relay::Relay;
-use nova_harness::{self, Node, Plan, Shared, Upstream, X, issue, read_request};
+use nova_testkit::relay::Relay;
+use nova_testkit::{self, Node, Plan, Shared, Upstream, X, issue, read_request};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
@@ -58,7 +58,7 @@ impl Stage {
         let (files, seen) = (Arc::new(files), Shared::<Vec<String>>::default());
         let (had, note) = (Arc::clone(&files), Arc::clone(&seen));
         let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| serve(stream, &had, &note));
-        let config = nova_harness::server_config(&issue(&node.web, "spiffe://web/tls", "tls.test"));
+        let config = nova_testkit::server_config(&issue(&node.web, "spiffe://web/tls", "tls.test"));
         let note = Arc::clone(&seen);
         let secure = Upstream::start(&format!("{}:9443", node.ip(80)), move |stream| {
             let server = ServerConnection::new(Arc::clone(&config)).expect("a server");

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nova_harness::is;
-use nova_harness::programs::{Ended, installed, run};
+use nova_testkit::is;
+use nova_testkit::programs::{Ended, installed, run};
 
 use super::stage::{PLAIN, SECURE, Stage};
 

@@ -1,7 +1,7 @@
 //! Bursts of tiny DATA frames that stay within the flow control window while the reader takes nothing.
 
-use nova_harness::h2::{ACK, DATA, Event, H2, PING, frame};
-use nova_harness::{A, Node, until};
+use nova_testkit::h2::{ACK, DATA, Event, H2, PING, frame};
+use nova_testkit::{A, Node, until};
 
 use super::support::{GET, WATCH, as_x, decoded, head, plan, serve};
 

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_harness::h2::{CANCEL, Event, PROTOCOL_ERROR, find};
-use nova_harness::{A, Node, PATIENCE, is, rows, until};
+use nova_testkit::h2::{CANCEL, Event, PROTOCOL_ERROR, find};
+use nova_testkit::{A, Node, PATIENCE, is, rows, until};
 use serde_json::json;
 
 use super::support::{GET, RPC, WATCH, as_x, decoded, head, message, plan, polite, serve, unary};
@@ -55,7 +55,7 @@ fn the_app_reads_te_trailers_where_its_caller_said_so_and_no_other_coding() {
     assert_eq!(te(&decoded(&node)[0]), (1, 1));
     // Over HTTP/2 nothing else may be said (RFC 9113 section 8.2.2).
     for (stream, value) in [(3, "gzip"), (5, "trailers, gzip"), (7, "deflate;q=0.5")] {
-        let mut fields = nova_harness::h2::head("POST", GET);
+        let mut fields = nova_testkit::h2::head("POST", GET);
         fields.extend([("content-type", "application/grpc"), ("te", value)]);
         h2.headers(stream, &fields, true);
         assert_eq!(h2.reply(stream).reset, Some(PROTOCOL_ERROR), "{value}");
@@ -235,7 +235,7 @@ fn a_plain_connection_to_a_grpc_port_is_no_call() {
     let node = Node::with(plan());
     let mut tcp = TcpStream::connect((node.ip(21), RPC)).expect("connected");
     tcp.set_read_timeout(Some(PATIENCE)).expect("set");
-    std::io::Write::write_all(&mut tcp, nova_harness::h2::PREFACE).expect("sent");
+    std::io::Write::write_all(&mut tcp, nova_testkit::h2::PREFACE).expect("sent");
     let mut all = Vec::new();
     let _ = tcp.read_to_end(&mut all);
     assert!(!all.windows(4).any(|bytes| bytes == b"grpc"), "{all:?}");

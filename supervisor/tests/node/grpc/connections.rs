@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nova_harness::h2::{Event, H2, REFUSED_STREAM, find};
-use nova_harness::{A, App, Node, until};
+use nova_testkit::h2::{Event, H2, REFUSED_STREAM, find};
+use nova_testkit::{A, App, Node, until};
 
 use super::support::{GET, WATCH, as_x, call, head, message, plan, polite, serve, unary};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_harness::h2::{DATA, END_HEADERS, Event, H2, HEADERS, PROTOCOL_ERROR, Reply, find};
-use nova_harness::{A, Link, Node, is};
+use nova_testkit::h2::{DATA, END_HEADERS, Event, H2, HEADERS, PROTOCOL_ERROR, Reply, find};
+use nova_testkit::{A, Link, Node, is};
 
 use super::support::{GET, RPC, as_x, call, decoded, head, message, plan, polite, serve, unary};
 
@@ -77,7 +77,7 @@ fn other_refusals_have_the_status_that_clients_act_on() {
     let message = gone.get("grpc-message").expect("a message");
     assert!(message.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{message:?}");
     // An app that speaks HTTP/1.1 only.
-    node.guest(A).serve(nova_harness::polite);
+    node.guest(A).serve(nova_testkit::polite);
     let mut other = as_x(&node);
     let old = unary(&mut other, 1, GET);
     assert_eq!(status(&old).as_deref(), Some("14"), "{old:?}");
@@ -164,7 +164,7 @@ fn apps_that_break_the_rules_of_frames_fail_their_own_calls_only() {
         |h2, stream| h2.send(DATA, 0, stream, b"x"),
         |h2, _| h2.send(HEADERS, END_HEADERS, 2, &[0x88]),
         |h2, stream| h2.send(HEADERS, END_HEADERS, stream, &[0xff; 20]),
-        |h2, stream| drop(h2.try_bytes(&nova_harness::h2::frame(DATA, 0, stream, &[0; 70_000]))),
+        |h2, stream| drop(h2.try_bytes(&nova_testkit::h2::frame(DATA, 0, stream, &[0; 70_000]))),
         |h2, _| h2.bytes(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
         |h2, _| drop(h2.io.stream.shutdown(std::net::Shutdown::Both)),
     ];

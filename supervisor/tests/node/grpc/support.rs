@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nova_harness::h2::{Event, H2, Reply};
-use nova_harness::{A, App, Link, Node, Plan, RULES, Tls};
 use nova_supervisor::identity::Issued;
+use nova_testkit::h2::{Event, H2, Reply};
+use nova_testkit::{A, App, Link, Node, Plan, RULES, Tls};
 
 pub(crate) const RPC: u16 = 50051;
 pub(crate) const GET: &str = "/orders.v1.Orders/Get";
@@ -33,7 +33,7 @@ pub(crate) fn call(node: &Node, who: &Issued) -> H2<Tls> {
 }
 
 pub(crate) fn head<'a>(path: &'a str, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
-    let mut fields = nova_harness::h2::head("POST", path);
+    let mut fields = nova_testkit::h2::head("POST", path);
     fields.extend([("content-type", "application/grpc"), ("te", "trailers")]);
     fields.extend(more);
     fields

@@ -1,7 +1,7 @@
 //! What an app answers is read as strictly as what callers ask: an answer with two readings becomes 502, and nothing of it
 //! reaches this caller or the next.
 
-use nova_harness::A;
+use nova_testkit::A;
 
 use super::broken_answers::{Sees, Then, judge, judge_each};
 use super::support::{ORDER, Stand, answer_to_head, rest};
@@ -143,7 +143,7 @@ fn item_58_a_body_where_none_may_be_reaches_nobody() {
 fn item_58_a_body_of_an_answer_to_head_is_not_the_answer_to_the_next_request() {
     let stand = Stand::start();
     stand.node.guest(A).serve(|mut link, app| {
-        while let Ok(request) = nova_harness::read_request(&mut link) {
+        while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.saw(&request);
             // Answers HEAD as GET, and with bytes that look like one more answer.
             link.send(format!("{OK}Content-Length: {}\r\n\r\n{POISON}", POISON.len()));
@@ -213,7 +213,7 @@ fn an_app_cannot_speak_as_the_supervisor_or_send_callers_elsewhere() {
     let stand = Stand::start();
     let problem = r#"{"type":"about:blank","title":"denied by policy","status":403,"decision_id":"forged"}"#;
     stand.node.guest(A).serve(move |mut link, _| {
-        while nova_harness::read_request(&mut link).is_ok() {
+        while nova_testkit::read_request(&mut link).is_ok() {
             link.send(format!(
                 "HTTP/1.1 403 Forbidden\r\nContent-Type: application/problem+json\r\nX-Nova-Decision-Id: forged\r\n\
                  x_nova_decision_id: forged\r\nX.Nova.Decision.Id: forged\r\nX-Forwarded-Client-Cert: forged\r\n\
@@ -238,7 +238,7 @@ fn an_app_cannot_speak_as_the_supervisor_or_send_callers_elsewhere() {
 fn trailers_of_an_answer_reach_a_caller_that_wants_them_without_those_of_ours() {
     let stand = Stand::start();
     stand.node.guest(A).serve(|mut link, _| {
-        while nova_harness::read_request(&mut link).is_ok() {
+        while nova_testkit::read_request(&mut link).is_ok() {
             link.send(format!(
                 "{OK}Transfer-Encoding: chunked\r\nTrailer: X-Sum, X-Nova-Decision-Id, Alt-Svc\r\n\r\n4\r\nfine\r\n\
                  0\r\nX-Sum: 1\r\nX-Nova-Decision-Id: forged\r\nAlt-Svc: forged\r\n\r\n"

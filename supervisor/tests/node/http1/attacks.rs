@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nova_harness::{A, is, read_head, read_request, until};
+use nova_testkit::{A, is, read_head, read_request, until};
 
 use super::smuggling::{CHUNKED, SMUGGLED, post};
 use super::support::{HOST, ORDER, POST, Stand, Wanted, get, rest};

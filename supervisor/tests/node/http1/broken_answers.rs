@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_harness::{A, HTTPS, Link, Plan, RULES, dial, read_request, until};
+use nova_testkit::{A, HTTPS, Link, Plan, RULES, dial, read_request, until};
 
 use super::support::{ORDER, Stand, rest};
 

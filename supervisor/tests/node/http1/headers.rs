@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use nova_harness::{dial, read_answer};
+use nova_testkit::{dial, read_answer};
 
 use super::broken_answers::with_plain_port;
 use super::support::{HOST, ORDER, Stand, Wanted, get};
@@ -80,7 +80,7 @@ fn a_port_without_certificates_gives_the_app_an_address_and_no_identity() {
     );
     tcp.write_all(claims.as_bytes()).expect("sent");
     assert_eq!(read_answer(&mut tcp).expect("an answer").status, 200);
-    let seen = stand.node.guest(nova_harness::A).app.seen();
+    let seen = stand.node.guest(nova_testkit::A).app.seen();
     let wanted = format!(
         "GET /v1/orders/42 HTTP/1.1\r\nhost: service-a.t.nova\r\nx-forwarded-for: {}\r\nx-forwarded-proto: http\r\n\r\n",
         stand.node.ip(99)

@@ -1,6 +1,6 @@
 //! Items 31 to 41: which destination a request names.
 
-use nova_harness::{A, B, HTTPS, Plan, RULES, Tls, config, dial, is};
+use nova_testkit::{A, B, HTTPS, Plan, RULES, Tls, config, dial, is};
 
 use super::support::{HOST, ORDER, Stand, Wanted, get};
 

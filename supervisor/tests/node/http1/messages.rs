@@ -1,6 +1,6 @@
 //! Items 51 to 59: what else belongs to a message, and how messages follow each other.
 
-use nova_harness::read_head;
+use nova_testkit::read_head;
 
 use super::smuggling::{CHUNKED, SMUGGLED, post};
 use super::support::{HOST, ORDER, Stand, Wanted, answer_to_head, get, rest};

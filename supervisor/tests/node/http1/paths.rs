@@ -1,6 +1,6 @@
 //! Items 60 to 62: the path that is decided is the path that is sent, and the method too.
 
-use nova_harness::{A, Plan, input_of, is, read_request};
+use nova_testkit::{A, Plan, input_of, is, read_request};
 use serde_json::{Value, json};
 
 use super::support::{HOST, Stand, Wanted, get};

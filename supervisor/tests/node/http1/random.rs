@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_harness::{A, App, HTTPS, Link, until};
+use nova_testkit::{A, App, HTTPS, Link, until};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 

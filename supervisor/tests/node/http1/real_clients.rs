@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{A, App, Link, Plan, header, input_of, read_head};
+use nova_testkit::{A, App, Link, Plan, header, input_of, read_head};
 use serde_json::json;
 
 use super::broken_answers::{Sees, Then, judge};

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{A, HTTPS, RAW, Tls, dial, is, issue};
+use nova_testkit::{A, HTTPS, RAW, Tls, dial, is, issue};
 
 use super::support::{HOST, ORDER, Stand, get, rest};
 

@@ -1,6 +1,6 @@
 //! Items 42 to 50: where a message ends.
 
-use nova_harness::is;
+use nova_testkit::is;
 
 use super::support::{HOST, ORDER, POST, Stand, Wanted, get};
 

@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::{A, App, HTTPS, Link, Node, Plan, Tls, read_answer_to, read_request, until};
 use nova_supervisor::identity::Issued;
+use nova_testkit::{A, App, HTTPS, Link, Node, Plan, Tls, read_answer_to, read_request, until};
 
 pub(crate) const HOST: &str = "Host: service-a.t.nova\r\n";
 pub(crate) const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
@@ -251,6 +251,6 @@ pub(crate) fn rest(from: &mut impl Read) -> String {
 }
 
 /// The answer to a HEAD.
-pub(crate) fn answer_to_head(from: &mut impl Read) -> nova_harness::Answer {
+pub(crate) fn answer_to_head(from: &mut impl Read) -> nova_testkit::Answer {
     read_answer_to(from, true).expect("an answer")
 }

@@ -3,9 +3,9 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use nova_harness::h2::{Event, H2, Reply, find, head};
-use nova_harness::secure::{Host, speaks};
-use nova_harness::{A, Link, Node, Plan, X, is, issue, read_answer_to, read_head, read_request};
+use nova_testkit::h2::{Event, H2, Reply, find, head};
+use nova_testkit::secure::{Host, speaks};
+use nova_testkit::{A, Link, Node, Plan, X, is, issue, read_answer_to, read_head, read_request};
 use serde_json::{Value, json};
 
 /// How a server sends a body: the pieces, then the end, which may be part of the last piece.

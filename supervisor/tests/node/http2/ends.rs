@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use nova_harness::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, frame, head};
-use nova_harness::{A, Node, hpack_of, is, read_request, rows, until};
+use nova_testkit::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, frame, head};
+use nova_testkit::{A, Node, hpack_of, is, read_request, rows, until};
 use serde_json::json;
 
 use super::support::{as_x, endless, plan};

@@ -4,11 +4,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_harness::h2::{
+use nova_testkit::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2, HEADERS, PING, PREFACE, PRIORITY,
     RST_STREAM, SETTINGS, WINDOW_UPDATE, frame, head,
 };
-use nova_harness::{self, A, Node, Plan, Tls, is, until};
+use nova_testkit::{self, A, Node, Plan, Tls, is, until};
 use serde_json::Value;
 
 use super::support::{self, plain};
@@ -112,7 +112,7 @@ fn streams_that_are_opened_and_reset_at_once_are_ended() {
                 HEADERS,
                 END_HEADERS | 1,
                 stream,
-                &nova_harness::hpack_of(&head("GET", "/v1/orders/1")),
+                &nova_testkit::hpack_of(&head("GET", "/v1/orders/1")),
             ));
             batch.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
             stream += 2;
@@ -145,7 +145,7 @@ fn streams_that_are_reset_once_the_app_has_them_are_ended_as_well() {
     let node = Node::with(plan());
     // The app takes requests and answers none.
     node.guest(A).serve(|mut link, app| {
-        if let Ok(request) = nova_harness::read_request(&mut link) {
+        if let Ok(request) = nova_testkit::read_request(&mut link) {
             app.saw(&request);
             let _ = link.read(&mut [0; 16]);
         }
@@ -171,9 +171,9 @@ fn a_head_without_end_is_ended_and_takes_no_memory() {
     let node = Node::with(plan());
     let mut h2 = connect(&node);
     let before = resident(&node);
-    let mut block = nova_harness::hpack_of(&head("GET", "/v1/orders/1"));
+    let mut block = nova_testkit::hpack_of(&head("GET", "/v1/orders/1"));
     h2.send(HEADERS, 1, 1, &std::mem::take(&mut block));
-    let piece = frame(CONTINUATION, 0, 1, &nova_harness::hpack_of(&[("x", &"y".repeat(16_000))]));
+    let piece = frame(CONTINUATION, 0, 1, &nova_testkit::hpack_of(&[("x", &"y".repeat(16_000))]));
     flood(&mut h2, &piece, 10_000);
     assert!(h2.goaway().is_some_and(|code| code != 0));
     drop(h2);
@@ -191,7 +191,7 @@ fn fields_that_grow_when_they_are_read_are_refused() {
     let mut h2 = connect(&node);
     let before = resident(&node);
     // One field of 4000 bytes that the reader is to remember, then as many times as fits: one byte each.
-    let mut block = nova_harness::hpack_of(&head("GET", "/v1/orders/1"));
+    let mut block = nova_testkit::hpack_of(&head("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);
     block.extend([0xbe; 8000]);
@@ -212,7 +212,7 @@ fn heads_have_a_size_and_a_number_of_fields() {
     let send = |h2: &mut H2<TcpStream>, stream: u32, more: &[(&str, &str)]| {
         let mut fields = head("GET", "/v1/orders/1");
         fields.extend(more);
-        let block = nova_harness::hpack_of(&fields);
+        let block = nova_testkit::hpack_of(&fields);
         let mut pieces = block.chunks(16_000).peekable();
         let mut kind = HEADERS;
         while let Some(piece) = pieces.next() {
@@ -243,7 +243,7 @@ fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_a
     let (go, wait) = std::sync::mpsc::channel::<()>();
     let wait = std::sync::Mutex::new(wait);
     node.guest(A).serve(move |mut link, app| {
-        while let Ok(request) = nova_harness::read_request(&mut link) {
+        while let Ok(request) = nova_testkit::read_request(&mut link) {
             app.saw(&request);
             // Until the test goes on.
             let _ = wait.lock().expect("no panic").recv();
@@ -262,7 +262,7 @@ fn as_many_streams_as_common_servers_allow_may_be_open_and_the_next_is_refused_a
     for _ in 0..MOST {
         match h2.event().expect("all answers") {
             Event::Headers { fields, .. } => {
-                assert_eq!(nova_harness::h2::find(&fields, ":status"), Some("200"));
+                assert_eq!(nova_testkit::h2::find(&fields, ":status"), Some("200"));
             }
             other => unreachable!("{other:?}"),
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_harness::h2::{CANCEL, Event, H2, NO_ERROR, head};
-use nova_harness::{A, App, Link, Node, PATIENCE, Tls, is, polite, read_request, until};
+use nova_testkit::h2::{CANCEL, Event, H2, NO_ERROR, head};
+use nova_testkit::{A, App, Link, Node, PATIENCE, Tls, is, polite, read_request, until};
 
 use super::support::{as_x, plan};
 
@@ -23,11 +23,11 @@ fn denied_in_an_upload(node: &Node) -> Option<H2<Tls>> {
     let mut more = 0;
     while more < 64 * 1024 {
         let frame = h2.frame().expect("room for more");
-        if frame.kind == nova_harness::h2::RST_STREAM {
+        if frame.kind == nova_testkit::h2::RST_STREAM {
             assert!(is_late(), "{frame:?}");
             return None;
         }
-        if (frame.kind, frame.stream) == (nova_harness::h2::WINDOW_UPDATE, 1) {
+        if (frame.kind, frame.stream) == (nova_testkit::h2::WINDOW_UPDATE, 1) {
             more += u32::from_be_bytes(frame.payload[..4].try_into().expect("four bytes"));
         }
     }
@@ -58,7 +58,7 @@ fn a_denial_leaves_the_rest_of_an_upload_alone_for_a_moment() {
 fn what_an_app_leaves_of_an_upload_holds_up_neither_its_answer_nor_others() {
     let node = Node::with(plan());
     node.guest(A).serve(|mut link, app| {
-        let Ok(head) = nova_harness::read_head(&mut link) else { return };
+        let Ok(head) = nova_testkit::read_head(&mut link) else { return };
         app.saw(&head);
         link.send("HTTP/1.1 413 Too Large\r\nContent-Length: 4\r\nConnection: close\r\n\r\nfull");
     });
@@ -132,7 +132,7 @@ fn a_caller_that_reads_slowly_holds_the_app_back() {
 fn an_app_that_reads_slowly_holds_the_caller_back_and_resets_give_the_room_back() {
     let node = Node::with(plan());
     let stalled = |mut link: Link, app: &App| {
-        let head = nova_harness::read_head(&mut link).unwrap_or_default();
+        let head = nova_testkit::read_head(&mut link).unwrap_or_default();
         if head.contains("/stalled") {
             app.saw(&head);
             // Reads nothing of the body until the other side gives up.

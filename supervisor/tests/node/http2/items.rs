@@ -3,8 +3,8 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::h2::{END_HEADERS, END_STREAM, H2, HEADERS, PREFACE, PROTOCOL_ERROR, Reply, frame, head};
-use nova_harness::{self, A, B, HTTPS, Node, Plan, RULES, Tls, hpack_of, read_answer, read_request};
+use nova_testkit::h2::{END_HEADERS, END_STREAM, H2, HEADERS, PREFACE, PROTOCOL_ERROR, Reply, frame, head};
+use nova_testkit::{self, A, B, HTTPS, Node, Plan, RULES, Tls, hpack_of, read_answer, read_request};
 use serde_json::json;
 
 use super::support::with;
@@ -157,7 +157,7 @@ fn item_52_a_denied_stream_and_an_allowed_one_in_one_write_are_told_apart() {
     let begin = |stream, fields: &[(&str, &str)], end: bool| {
         frame(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack_of(fields))
     };
-    let data = |stream, bytes: &[u8], end: bool| frame(nova_harness::h2::DATA, u8::from(end), stream, bytes);
+    let data = |stream, bytes: &[u8], end: bool| frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
     let bytes = [
         // Denied, allowed, malformed, denied, allowed: their bodies interleave, and those of the refused are requests.
         begin(1, &head("DELETE", ORDER), false),
@@ -176,10 +176,10 @@ fn item_52_a_denied_stream_and_an_allowed_one_in_one_write_are_told_apart() {
     let mut ended = std::collections::BTreeMap::<u32, String>::new();
     while ended.len() < 5 {
         let (stream, how) = match stand.h2.event().expect("answers") {
-            nova_harness::h2::Event::Headers { stream, fields, .. } => (stream, fields[0].1.clone()),
-            nova_harness::h2::Event::Reset { stream, code } => (stream, format!("reset {code}")),
-            nova_harness::h2::Event::GoAway { code, .. } => unreachable!("GOAWAY {code}"),
-            nova_harness::h2::Event::Data { .. } => continue,
+            nova_testkit::h2::Event::Headers { stream, fields, .. } => (stream, fields[0].1.clone()),
+            nova_testkit::h2::Event::Reset { stream, code } => (stream, format!("reset {code}")),
+            nova_testkit::h2::Event::GoAway { code, .. } => unreachable!("GOAWAY {code}"),
+            nova_testkit::h2::Event::Data { .. } => continue,
         };
         ended.entry(stream).or_insert(how);
     }

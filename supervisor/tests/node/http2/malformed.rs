@@ -4,8 +4,8 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_harness::h2::PROTOCOL_ERROR;
-use nova_harness::{A, Node, read_request};
+use nova_testkit::h2::PROTOCOL_ERROR;
+use nova_testkit::{A, Node, read_request};
 
 use super::support::{as_x, plan, with};
 

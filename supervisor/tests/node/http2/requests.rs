@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 
-use nova_harness::h2::{Event, H2, PREFACE, PROTOCOL_ERROR, Reply, head};
-use nova_harness::{A, HTTPS, Node, Plan, is, read_answer, read_request, rows};
+use nova_testkit::h2::{Event, H2, PREFACE, PROTOCOL_ERROR, Reply, head};
+use nova_testkit::{A, HTTPS, Node, Plan, is, read_answer, read_request, rows};
 use serde_json::json;
 
 use super::support::{as_x, plain, plan, with};

@@ -2,8 +2,8 @@
 
 use std::net::TcpStream;
 
-use nova_harness::h2::{H2, head};
-use nova_harness::{App, HTTPS, Link, Node, Plan, RULES, Tls, dial, read_request};
+use nova_testkit::h2::{H2, head};
+use nova_testkit::{App, HTTPS, Link, Node, Plan, RULES, Tls, dial, read_request};
 
 /// A port without TLS on which HTTP is spoken.
 const PLAIN: u16 = 8080;

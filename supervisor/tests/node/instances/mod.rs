@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
-use nova_harness::pair::Second;
-use nova_harness::relay::Relay;
-use nova_harness::unshared::inside_with_loopback;
-use nova_harness::{A, HTTPS, Node, Plan, Tls, Upstream, X, config, dial, until};
+use nova_testkit::pair::Second;
+use nova_testkit::relay::Relay;
+use nova_testkit::unshared::inside_with_loopback;
+use nova_testkit::{A, HTTPS, Node, Plan, Tls, Upstream, X, config, dial, until};
 use serde_json::json;
 
 use self::support::{answers, callers, ids, is_answered, through};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use nova_harness::pair::{Second, configuration};
-use nova_harness::{Node, X, supervisor, until};
+use nova_testkit::pair::{Second, configuration};
+use nova_testkit::{Node, X, supervisor, until};
 use serde_json::Value;
 
 use super::support::{callers, ids};

@@ -7,10 +7,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_harness::pair::Second;
-use nova_harness::unshared::inside_with_loopback;
-use nova_harness::vault::Vault;
-use nova_harness::{
+use nova_testkit::pair::Second;
+use nova_testkit::unshared::inside_with_loopback;
+use nova_testkit::vault::Vault;
+use nova_testkit::{
     A, HTTPS, Node, PATIENCE, Plan, RAW, RULES, X, dial, hello, socket_of, svids, token, until, until_within,
 };
 use serde_json::json;

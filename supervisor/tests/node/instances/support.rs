@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::TcpStream;
 
-use nova_harness::relay::Relay;
-use nova_harness::{HTTPS, Node, PATIENCE, Tls, read_answer};
+use nova_testkit::relay::Relay;
+use nova_testkit::{HTTPS, Node, PATIENCE, Tls, read_answer};
 use serde_json::Value;
 
 /// The status of what a request on this connection is answered with; none without an answer.

@@ -3,9 +3,9 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::h2::H2;
-use nova_harness::{self, Node, Plan, Upstream, X, is, rows};
-use nova_policy::data::{EgressTarget, NodeData, UpstreamTls};
+use nova_engine::data::{EgressTarget, NodeData, UpstreamTls};
+use nova_testkit::h2::H2;
+use nova_testkit::{self, Node, Plan, Upstream, X, is, rows};
 use rustls::ClientConfig;
 use serde_json::json;
 
@@ -22,8 +22,8 @@ fn open(node: &Node, name: &str, alpn: &str) -> Inside {
 }
 
 /// Whoever listens in the plain where the host was: what it reads of each connection.
-fn eavesdropper(node: &Node) -> (Upstream, nova_harness::Shared<Vec<u8>>) {
-    let heard: nova_harness::Shared<Vec<u8>> = Arc::default();
+fn eavesdropper(node: &Node) -> (Upstream, nova_testkit::Shared<Vec<u8>>) {
+    let heard: nova_testkit::Shared<Vec<u8>> = Arc::default();
     let hears = Arc::clone(&heard);
     let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), move |mut stream| {
         let mut piece = [0; 4096];
@@ -106,7 +106,7 @@ fn what_came_in_tls_is_refused_where_the_rule_that_grants_it_speaks_none() {
     let mut inside = open(&node, NAME, "http/1.1");
     for method in ["GET", "POST"] {
         write!(inside, "{method} /v2/a HTTP/1.1\r\nHost: {NAME}:{PORT}\r\n{SECRET}\r\n\r\n").expect("sent");
-        assert_eq!(nova_harness::read_answer(&mut inside).expect("an answer").status, 403, "{method}");
+        assert_eq!(nova_testkit::read_answer(&mut inside).expect("an answer").status, 403, "{method}");
     }
     let mut streams = H2::client(open(&node, NAME, "h2"));
     let authority = format!("{NAME}:{PORT}");
@@ -119,5 +119,5 @@ fn what_came_in_tls_is_refused_where_the_rule_that_grants_it_speaks_none() {
     // What came without TLS goes as its rule says.
     let mut plain = tunnel(&node, NAME, PORT);
     plain.send(format!("GET /v2/c HTTP/1.1\r\nHost: {NAME}:{PORT}\r\n\r\n"));
-    assert_eq!(nova_harness::read_answer(&mut plain).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_answer(&mut plain).expect("an answer").status, 200);
 }

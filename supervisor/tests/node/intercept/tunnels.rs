@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_harness::{self, A, B, HTTPS, Node, Plan, Upstream, X, is, issue, read_answer, rows, token, until};
 use nova_supervisor::identity::DevCa;
+use nova_testkit::{self, A, B, HTTPS, Node, Plan, Upstream, X, is, issue, read_answer, rows, token, until};
 use rustls::{ClientConfig, HandshakeKind, StreamOwned};
 use serde_json::json;
 
@@ -146,7 +146,7 @@ fn t22_tls_inside_of_tls_and_a_tunnel_inside_of_a_tunnel_reach_nobody() {
     node.audited(3, |line| is(line, &[("verdict", "deny"), ("reason", "malformed")]));
     let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
     write!(inside, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").expect("sent");
-    let refused = nova_harness::read_answer_to(&mut inside, false).expect("an answer");
+    let refused = nova_testkit::read_answer_to(&mut inside, false).expect("an answer");
     assert_eq!(refused.status, 400, "{refused:?}");
     assert_eq!(upstream.accepted(), 0);
 }
@@ -268,7 +268,7 @@ fn an_intercepted_request_gets_its_credential() {
     inside.write_all(request.as_bytes()).expect("sent");
     assert_eq!(read_answer(&mut inside).expect("an answer").status, 200);
     let seen = upstream.seen().remove(0);
-    assert_eq!(nova_harness::header(&seen, "authorization").as_deref(), Some("Bearer s3cr3t"), "{seen}");
+    assert_eq!(nova_testkit::header(&seen, "authorization").as_deref(), Some("Bearer s3cr3t"), "{seen}");
     node.audited_once(|line| is(line, &[("credential", "key"), ("verdict", "allow")]) && line["intercepted"] == true);
 }
 
@@ -306,7 +306,7 @@ fn https_to_a_workload_is_intercepted_where_its_rule_says_so() {
     assert_eq!(ask(&mut inside, "GET", "/v2", "service-a.t.nova:8443").status, 403);
     let seen = node.guest(A).app.seen();
     assert_eq!(seen.len(), 1);
-    let caller = nova_harness::header(&seen[0], "x-forwarded-client-cert").expect("the callee knows its caller");
+    let caller = nova_testkit::header(&seen[0], "x-forwarded-client-cert").expect("the callee knows its caller");
     assert!(caller.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{caller}");
     // Java calls a name without a dot without saying it.
     let name = "service-a";
@@ -375,7 +375,7 @@ fn http_2_inside_is_decided_stream_by_stream() {
     config.alpn_protocols = vec![b"h2".to_vec()];
     let inside = handshake(tunnel(&node, LOOK, PORT), &Arc::new(config), LOOK).expect("a handshake");
     assert_eq!(inside.conn.alpn_protocol(), Some(&b"h2"[..]));
-    let mut client = nova_harness::h2::H2::client(inside);
+    let mut client = nova_testkit::h2::H2::client(inside);
     let asked = [
         (1, "GET", "/v1/a", "look.test:9443", 200),
         (3, "GET", "/admin", "look.test:9443", 403),

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_harness::programs::{Ended, installed, java_program, python_with, run_with, script, sources};
-use nova_harness::relay::Relay;
-use nova_harness::{Node, Plan, Upstream, X, is, issue};
+use nova_testkit::programs::{Ended, installed, java_program, python_with, run_with, script, sources};
+use nova_testkit::relay::Relay;
+use nova_testkit::{Node, Plan, Upstream, X, is, issue};
 use serde_json::json;
 
 const RULES: &str = "
@@ -150,12 +150,12 @@ fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_
     assert!(guest.curl() && guest.openssl());
     let read = || std::fs::read_to_string(guest.file("trust/ca.pem")).expect("there at each moment");
     let first = read();
-    nova_harness::until("the guest trusts both", || {
+    nova_testkit::until("the guest trusts both", || {
         assert!(guest.curl());
         read().matches("BEGIN CERTIFICATE").count() == 2
     });
     assert!(guest.reader().contains("GET /v1/things"), "what was read before goes on to be good");
-    nova_harness::until("the first one is over and gone", || {
+    nova_testkit::until("the first one is over and gone", || {
         assert!(guest.curl());
         !read().contains(&first)
     });
@@ -172,12 +172,12 @@ fn after_the_supervisor_was_killed_what_starts_in_the_same_guest_is_served_again
     assert!(guest.reader().contains("GET /v1/things"));
     assert!(guest.curl() && guest.openssl());
     guest.node.restart();
-    nova_harness::until("curl is served again", || guest.curl());
+    nova_testkit::until("curl is served again", || guest.curl());
     assert!(guest.openssl());
     let said = guest.reader();
     assert!(said.starts_with("failed: "), "it knows the CA of before only: {said}");
     let named = |line: &serde_json::Value| {
         line["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
     };
-    nova_harness::until("the log says what to do", || guest.node.audit().iter().any(named));
+    nova_testkit::until("the log says what to do", || guest.node.audit().iter().any(named));
 }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_harness::programs::installed;
-use nova_harness::{Node, Plan, Upstream, X, issue, token, until, workspace_binary};
+use nova_testkit::programs::installed;
+use nova_testkit::{Node, Plan, Upstream, X, issue, token, until, workspace_binary};
 
 use super::{RULES, URL};
 

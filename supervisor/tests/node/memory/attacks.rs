@@ -1,6 +1,6 @@
 //! The attacks: where each goes in, and what it writes.
 
-use nova_harness::RAW;
+use nova_testkit::RAW;
 
 use super::wire::{begun, http1, pieces, streams, tiny_frames};
 

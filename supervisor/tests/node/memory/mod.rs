@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_harness::{self, A, App, Link, Node, Plan, RULES, Tls, Upstream, X, hello, is, token, until};
+use nova_testkit::{self, A, App, Link, Node, Plan, RULES, Tls, Upstream, X, hello, is, token, until};
 
 use self::attacks::{ATTACKS, Attack, Door, PLAIN, RPC};
 
@@ -54,7 +54,7 @@ struct Scene {
 
 impl Scene {
     fn start() -> Self {
-        nova_harness::many_descriptors();
+        nova_testkit::many_descriptors();
         let (node, under_attack) = (Node::with(plan()), Arc::new(AtomicBool::new(false)));
         let [app, web] = [(); 2].map(|()| Arc::clone(&under_attack));
         node.guest(A).serve(move |mut link: Link, _: &App| {
@@ -104,14 +104,14 @@ impl Scene {
     /// Another caller of the same workload, and a workload beside it.
     fn others_are_served(&self, meanwhile: &str) {
         let node = &self.node;
-        let mut caller = nova_harness::dial(&node.ip(98), &format!("{}:{PLAIN}", node.ip(21))).expect("connected");
+        let mut caller = nova_testkit::dial(&node.ip(98), &format!("{}:{PLAIN}", node.ip(21))).expect("connected");
         for _ in 0..3 {
             caller.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
-            let answer = nova_harness::read_answer(&mut caller);
+            let answer = nova_testkit::read_answer(&mut caller);
             assert_eq!(answer.map(|answer| answer.status).ok(), Some(200), "{meanwhile}: another caller");
         }
         let beside =
-            Tls::connect(&node.ip(98), &format!("{}:{}", node.ip(31), nova_harness::HTTPS), Some(&node.svid("x")));
+            Tls::connect(&node.ip(98), &format!("{}:{}", node.ip(31), nova_testkit::HTTPS), Some(&node.svid("x")));
         let answer = beside.expect("connected").ask("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
         assert_eq!(answer.status, 200, "{meanwhile}: another workload");
     }
@@ -177,7 +177,7 @@ impl Attacker {
     fn at(node: &Node, door: Door) -> io::Result<Self> {
         let to = match door {
             Door::Port(port) => {
-                let tcp = nova_harness::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
+                let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
                 // What waits is to wait in the supervisor, not in the kernel.
                 socket2::SockRef::from(&tcp).set_send_buffer_size(64 * 1024)?;
                 tcp.set_nonblocking(true)?;

@@ -1,7 +1,7 @@
 //! Bytes that are cheap to send and dear to keep.
 
-use nova_harness::h2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame};
-use nova_harness::hpack_of;
+use nova_testkit::h2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame};
+use nova_testkit::hpack_of;
 
 /// A request of HTTP/1.1 with a field of this size.
 pub(super) fn http1(method: &str, path: &str, large: usize, more: &str) -> Vec<u8> {

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::rr::RecordType;
-use nova_harness::{B, Node, Plan, RULES, Upstream, X, is, issue, rows, server_config, until};
+use nova_testkit::{B, Node, Plan, RULES, Upstream, X, is, issue, rows, server_config, until};
 use serde_json::json;
 
 use super::dns::{alias, packet, record};

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use nova_harness::{Node, Plan, Upstream, X, in_time, is, until};
+use nova_testkit::{Node, Plan, Upstream, X, in_time, is, until};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
@@ -99,7 +99,7 @@ fn a_host_that_never_ends_its_handshake_fails_in_time_and_holds_up_nobody_else()
     until("it is dialled", || silent.accepted() == 1);
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
     assert!(
-        nova_harness::latency::is_pending(&slow.stream),
+        nova_testkit::latency::is_pending(&slow.stream),
         "the other request was served only after the handshake timed out"
     );
     assert_eq!(in_time("the handshake is given up", move || status(&mut slow)), 504);
@@ -118,13 +118,13 @@ fn an_address_that_says_nothing_does_not_hold_up_the_next_one() {
 
 #[test]
 fn every_dial_comes_from_the_callers_own_address() {
-    let node = Node::with(Plan { rules: format!("{}{WILDCARD}", nova_harness::RULES), ..plan() });
+    let node = Node::with(Plan { rules: format!("{}{WILDCARD}", nova_testkit::RULES), ..plan() });
     let tunnel = echo(&format!("{}:5432", node.ip(80)));
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "tcp.test:5432"), 200);
     assert_eq!(super::support::socks(&node, b"tcp.test", 5432), Some(0));
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-    let mut link = connect_as(&node, nova_harness::B, "plain.test:8080").1;
+    let mut link = connect_as(&node, nova_testkit::B, "plain.test:8080").1;
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(status(&mut link), 200);
     until("all have come", || tunnel.accepted() == 2 && plain.accepted() == 2);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hickory_resolver::proto::op::{Message, OpCode, ResponseCode};
 use hickory_resolver::proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use nova_harness::Shared;
+use nova_testkit::Shared;
 
 /// A question as it came.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
-use nova_harness::{Node, Plan, X, is};
+use nova_testkit::{Node, Plan, X, is};
 
 use super::dns::{Asked, Dns, alias, late, packet, record};
 use super::support::{came, connect, connect_as, dns_of, echo, ended, plan};

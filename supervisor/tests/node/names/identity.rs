@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use nova_harness::{Node, Upstream, X, is, read_answer};
+use nova_testkit::{Node, Upstream, X, is, read_answer};
 
 use super::support::{came, connect, ended, plan, socks_with, status};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hickory_resolver::proto::rr::RecordType;
-use nova_harness::unshared::{inside_with_loopback, ip};
-use nova_harness::{A, Node, Plan, RULES, Tls, is, read_answer, until};
+use nova_testkit::unshared::{inside_with_loopback, ip};
+use nova_testkit::{A, Node, Plan, RULES, Tls, is, read_answer, until};
 use serde_json::json;
 
 use super::support::{came, connect, dns_of, echo, ended, get, plan};

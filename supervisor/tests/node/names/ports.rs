@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Instant;
 
-use nova_harness::unshared::{inside_with, inside_with_loopback, ip};
-use nova_harness::{B, Link, Node, Plan, Upstream, X, is};
+use nova_testkit::unshared::{inside_with, inside_with_loopback, ip};
+use nova_testkit::{B, Link, Node, Plan, Upstream, X, is};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 

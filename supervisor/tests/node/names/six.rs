@@ -1,8 +1,8 @@
 //! IPv6 addresses and names that have no other, on every way out.
 
 use hickory_resolver::proto::rr::RecordType;
-use nova_harness::unshared::inside_with_loopback;
-use nova_harness::{Node, Plan, RULES, Upstream, is, until};
+use nova_testkit::unshared::inside_with_loopback;
+use nova_testkit::{Node, Plan, RULES, Upstream, is, until};
 
 use super::namespace::dual;
 use super::support::{came, connect, dns_of, ended, get, plan, socks, socks_with};
@@ -124,7 +124,7 @@ fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other()
     }
     // b has an IPv4 address alone.
     for name in ["six.dns.test", "fixed.dns.test"] {
-        let (status, _) = super::support::connect_as(&node, nova_harness::B, &format!("{name}:8080"));
+        let (status, _) = super::support::connect_as(&node, nova_testkit::B, &format!("{name}:8080"));
         assert_eq!(status, 502, "{name}");
         let line = node.audited_once(|line| {
             ended(line) && is(line, &[("workload", "b"), ("dest_host", name)])

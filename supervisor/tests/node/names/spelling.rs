@@ -1,6 +1,6 @@
 //! How a destination may be written: one spelling for policy, log, question and dial, and 400 for what has two readings.
 
-use nova_harness::{Node, X, is};
+use nova_testkit::{Node, X, is};
 
 use super::support::{came, connect, connect_as, dns_of, echo, get, plan, socks, status};
 

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_harness::{Answer, Link, Node, Plan, RULES, Upstream, X, is, read_answer, until};
+use nova_testkit::{Answer, Link, Node, Plan, RULES, Upstream, X, is, read_answer, until};
 use serde_json::Value;
 
 use super::dns::{Asked, Dns};
@@ -67,7 +67,7 @@ pub(crate) fn connect(node: &Node, authority: &str) -> u16 {
 
 /// The status of the next answer; of a refusal its body is read as well.
 pub(crate) fn status(link: &mut Link) -> u16 {
-    let head = nova_harness::read_head(link).expect("an answer");
+    let head = nova_testkit::read_head(link).expect("an answer");
     head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status")
 }
 

@@ -1,7 +1,7 @@
 //! What an operator of SPIRE does takes effect for whom it is about, and for nobody else.
 
-use nova_harness::spire::Spire;
-use nova_harness::{A, Node, Plan, X, is, rows, until};
+use nova_testkit::spire::Spire;
+use nova_testkit::{A, Node, Plan, X, is, rows, until};
 use serde_json::json;
 
 use super::support::{DOMAIN, LONG, ask, call, call_from, connect, plan, stand, wait_cut};
@@ -36,7 +36,7 @@ fn a_deleted_entry_ends_one_workload_and_no_other() {
 fn a_federated_domain_comes_and_goes() {
     let partner = Spire::server("partner.test");
     let spire = Spire::start(DOMAIN);
-    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_harness::B)] {
+    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_testkit::B)] {
         spire.workload(workload, pod, LONG);
     }
     let by_domain = json!({
@@ -67,7 +67,7 @@ fn a_federated_domain_comes_and_goes() {
 #[ignore = "interop: needs SPIRE"]
 fn a_caller_with_a_jwt_svid_is_known_by_the_keys_that_the_agent_sends() {
     let spire = Spire::start(DOMAIN);
-    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_harness::B)] {
+    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_testkit::B)] {
         spire.workload(workload, pod, LONG);
     }
     let by_token = "

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use nova_harness::{until, until_within};
 use nova_supervisor::identity::not_after;
+use nova_testkit::{until, until_within};
 
 use super::support::{LONG, SHORT, ask, call, connect, stand};
 

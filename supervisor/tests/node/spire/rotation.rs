@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_harness::spire::server_of;
-use nova_harness::{Node, Tls, X};
 use nova_supervisor::identity::TrustBundles;
+use nova_testkit::spire::server_of;
+use nova_testkit::{Node, Tls, X};
 use rustls::ClientConfig;
 
 use super::support::{SHORT, ask, call_from, connect, stand};

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 
-use nova_harness::spire::Spire;
-use nova_harness::{A, B, HTTPS, Node, PATIENCE, Plan, RULES, Tls, X, dial, hello, read_answer, token};
+use nova_testkit::spire::Spire;
+use nova_testkit::{A, B, HTTPS, Node, PATIENCE, Plan, RULES, Tls, X, dial, hello, read_answer, token};
 use rustls::ClientConfig;
 
 pub(super) const DOMAIN: &str = "nova.test";

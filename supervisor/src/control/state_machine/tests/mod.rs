@@ -5,7 +5,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use nova_policy::workloads::State;
+use nova_model::State;
 use nova_proto::uds::SocketFile;
 use proptest::prelude::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use nova_policy::workloads::State;
+use nova_model::State;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_policy::workloads::State;
+use nova_model::State;
 use proptest::prelude::*;
 
 use super::{Action, Key, Table, Update, conflict, order, proto};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_policy::bundle::BundleError;
+use nova_bundle::BundleError;
 
 use super::{BundleFeed, Seen, is_due, lock};
 use crate::policy::bundles::refusal::Refusal;

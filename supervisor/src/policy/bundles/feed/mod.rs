@@ -15,9 +15,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
-use nova_daemon::follow::{self, Fingerprint, fingerprint};
+use nova_daemon::file_watch;
+use nova_daemon::file_watch::{Fingerprint, fingerprint};
 use nova_daemon::part::Part;
-use nova_policy::engine::Policy;
+use nova_engine::engine::Policy;
 use nova_proto::ids::WorkloadId;
 
 use super::MAX_BYTES;
@@ -218,7 +219,7 @@ impl BundleFeed {
         }
         seen.files = Some(files);
         seen.may_pass = None;
-        let read = follow::read(file, MAX_BYTES).map_err(Refusal::Read);
+        let read = file_watch::read(file, MAX_BYTES).map_err(Refusal::Read);
         let considered = read.and_then(|bytes| self.consider(&bytes, now));
         if let Err(refusal) = &considered {
             seen.may_pass = refusal.may_pass().then_some(now);

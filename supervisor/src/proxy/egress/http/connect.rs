@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use nova_policy::host::Authority;
+use nova_model::host::Authority;
 
 use super::carry;
 use super::prepare::note_host;

@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header, request};
-use nova_policy::host::{Authority, Host};
-use nova_policy::input::Input;
-use nova_policy::path::CanonicalPath;
+use nova_engine::input::Input;
+use nova_engine::path::CanonicalPath;
+use nova_model::host::{Authority, Host};
 
 use super::{Connection, Mode};
 use crate::audit::Record;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use nova_policy::host::Host;
-use nova_policy::input::Input;
+use nova_engine::input::Input;
+use nova_model::host::Host;
 use tokio::io::AsyncReadExt;
 
 use super::Inside;

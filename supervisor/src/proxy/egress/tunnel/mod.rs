@@ -12,9 +12,9 @@ mod farewell;
 mod inspected;
 mod opaque;
 
-use nova_policy::data::EgressTarget;
-use nova_policy::host::Host;
-use nova_policy::input::Input;
+use nova_engine::data::EgressTarget;
+use nova_engine::input::Input;
+use nova_model::host::Host;
 
 pub(super) use self::inspected::is_intercepted;
 use super::Guest;

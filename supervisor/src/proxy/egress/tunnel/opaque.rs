@@ -1,7 +1,7 @@
 //! An opaque tunnel: its begin is checked, then all bytes are copied under one permit.
 
-use nova_policy::data::EgressTarget;
-use nova_policy::host::Host;
+use nova_engine::data::EgressTarget;
+use nova_model::host::Host;
 
 use super::begin::{Opening, Stopped};
 use super::farewell::farewell;

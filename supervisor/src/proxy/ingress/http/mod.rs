@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use http::{HeaderValue, Request, Response};
 use nova_daemon::clock::Deadline;
-use nova_policy::input::Direction;
+use nova_engine::input::Direction;
 
 use super::origin::Origin;
 use super::token::Bearer;

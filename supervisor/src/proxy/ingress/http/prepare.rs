@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::uri::Scheme;
 use http::{Request, Response, Version, header, request};
-use nova_policy::host::Authority;
+use nova_model::host::Authority;
 
 use super::Connection;
 use crate::audit::Record;

@@ -1,0 +1,89 @@
+//! Reads how a guest is reached, and what the reference node agent starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use nova_proto::uds::SocketFile;
+
+use crate::env::secret_in_variable;
+use crate::port::socket_file;
+use crate::yaml::{Map, Reader};
+use crate::{Backend, Launch};
+
+pub(super) fn backend(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Backend> {
+    let node = map.get("backend")?;
+    let map = reader.map(node, "backend", &["vsock_cid", "hybrid", "uds"])?;
+    let number = |reader: &mut Reader<'_>, node, name: &str| {
+        u32::try_from(reader.number(node, name, 0..=u64::from(u32::MAX))?).ok()
+    };
+    match (map.get("vsock_cid"), map.get("hybrid"), map.get("uds")) {
+        (Some(node), None, None) => {
+            let backend = Backend::vsock(number(reader, node, "vsock_cid")?);
+            backend.map_err(|problem| reader.fail(node.at, problem, "use the CID of the guest")).ok()
+        }
+        (None, None, Some(node)) => {
+            let map = reader.map(node, "uds", &["file"])?;
+            let file = reader.need(&map, "file", "app.sock")?;
+            let file = reader.parsed(file, "file", "write the name of a socket file, without a path", SocketFile::new);
+            Some(Backend::Uds { file: file? })
+        }
+        (None, Some(node), None) => {
+            let map = reader.map(node, "hybrid", &["file", "half_close", "vmm_uid", "vmm_gid"])?;
+            let file = reader.need(&map, "file", "v.sock").and_then(|node| {
+                reader.parsed(node, "file", "write the name of a socket file, without a path", socket_file)
+            });
+            let half_close = map.get("half_close").and_then(|node| reader.flag(node, "half_close")).unwrap_or(false);
+            let vmm_uid = map.get("vmm_uid").and_then(|node| number(reader, node, "vmm_uid"));
+            // The group is for whoever makes the directory; the supervisor checks the user.
+            let _vmm_gid = map.get("vmm_gid").and_then(|node| number(reader, node, "vmm_gid"));
+            Some(Backend::Hybrid { file: file?, vmm_uid, half_close })
+        }
+        _ => {
+            reader.fail(map.at, "backend must have exactly one kind", "write one of vsock_cid, hybrid, uds");
+            None
+        }
+    }
+}
+
+/// `credentials` are those that the pod may use, if they can be read.
+pub(super) fn launch(reader: &mut Reader<'_>, map: &Map<'_>, credentials: Option<&BTreeSet<String>>) -> Option<Launch> {
+    let node = map.get("guest")?;
+    let keys = ["image", "command", "memory_mib", "env", "runtime_class", "identity_front"];
+    let map = reader.map(node, "guest", &keys)?;
+    let is_container = check_runtime(reader, &map);
+    let image = map.get("image").and_then(|node| reader.text(node, "image", 256)).map(str::to_owned);
+    let mut command = Vec::new();
+    if let Some(list) = map.get("command") {
+        for item in reader.list(list, "command", 256) {
+            command.extend(reader.text(item, "the argument", 4096).map(str::to_owned));
+        }
+    }
+    let memory = map.get("memory_mib").and_then(|node| reader.number(node, "memory_mib", 64..=1_048_576));
+    let mut env = BTreeMap::new();
+    if let Some(map) = map.get("env").and_then(|node| reader.any_map(node, "env")) {
+        for (name, at, value) in map.iter() {
+            if let Some(text) = reader.text(value, "the variable", 4096) {
+                if let Some(mistake) = secret_in_variable(name, text, credentials) {
+                    reader.fail(at, mistake.problem, mistake.remedy);
+                }
+                env.insert(name.to_owned(), text.to_owned());
+            }
+        }
+    }
+    let memory_mib = memory.and_then(|value| u32::try_from(value).ok()).unwrap_or(256);
+    Some(Launch { image, command, memory_mib, env, is_container })
+}
+
+/// A spec that was written for several runtimes says which one it is for. What is for another one must not start here, and the other way
+/// round: a runtime that does not know this one would give the guest a network without any policy. Says whether it is a container, which
+/// starts nowhere but in the hands of whoever runs it already.
+fn check_runtime(reader: &mut Reader<'_>, map: &Map<'_>) -> bool {
+    let classes = [("nova-runtime", false), ("container", true)];
+    let is_container = map.get("runtime_class").and_then(|node| reader.choice(node, "runtime_class", &classes));
+    if let Some(node) = map.get("identity_front")
+        && reader.flag(node, "identity_front") == Some(true)
+    {
+        let remedy = "remove it: the supervisor terminates TLS for the workload and asks the policy";
+        reader.fail(node.at, "identity_front does not go with nova-runtime", remedy);
+    }
+    is_container.unwrap_or(false)
+}

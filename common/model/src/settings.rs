@@ -1,0 +1,126 @@
+//! Numbers that people write under a name. One table says of each its key, default and range, and whoever reads a file or a message
+//! goes by it.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use nova_daemon::report::Mistake;
+use serde_json::Value;
+
+/// Makes a struct out of a table with a row for each setting: `field: type = default, "key" in range;`.
+macro_rules! settings {
+    ($(#[$doc:meta])* $name:ident {
+        $($(#[$about:meta])* $field:ident: $kind:ty = $default:expr, $key:literal in $range:expr;)*
+    }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub struct $name {
+            $($(#[$about])* pub $field: $kind,)*
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                Self { $($field: $default,)* }
+            }
+        }
+
+        impl $name {
+            /// The keys of all settings.
+            pub const KEYS: &'static [&'static str] = &[$($key),*];
+
+            /// Takes what somebody wrote under `key`: a number, or `true` or `false`.
+            ///
+            /// # Errors
+            /// When it is not in range, or no setting has this key.
+            pub fn set(&mut self, key: &str, written: &serde_json::Value) -> Result<(), nova_daemon::report::Mistake> {
+                match key {
+                    $($key => self.$field = $crate::settings::read($key, written, $range)?,)*
+                    _ => return Err($crate::settings::unknown(key, Self::KEYS)),
+                }
+                Ok(())
+            }
+
+            /// What differs from the defaults, as somebody would write it.
+            #[must_use]
+            pub fn written(&self) -> serde_json::Map<String, serde_json::Value> {
+                let (mut written, default) = (serde_json::Map::new(), Self::default());
+                $(if self.$field != default.$field {
+                    written.insert($key.to_owned(), $crate::settings::Setting::write(&self.$field));
+                })*
+                written
+            }
+        }
+    };
+}
+pub(super) use settings;
+
+/// What a setting may be. Times are written in milliseconds.
+pub(super) trait Setting: Sized {
+    /// From a number in range, or from `true` or `false`.
+    fn read(written: &Value) -> Option<Self>;
+    /// As it is read.
+    fn write(&self) -> Value;
+    /// What to write instead of something else.
+    fn remedy(range: &RangeInclusive<u64>) -> String {
+        format!("write a whole number from {} to {}", range.start(), range.end())
+    }
+}
+
+pub(super) fn read<T: Setting>(key: &'static str, written: &Value, range: RangeInclusive<u64>) -> Result<T, Mistake> {
+    let fits = written.as_u64().is_none_or(|number| range.contains(&number));
+    T::read(written).filter(|_| fits).ok_or_else(|| {
+        let shown = written.as_str().map_or_else(|| written.to_string(), |text| text.chars().take(40).collect());
+        Mistake::new(key, format!("{key} {shown:?} is not in range"), T::remedy(&range))
+    })
+}
+
+pub(super) fn unknown(key: &str, known: &[&str]) -> Mistake {
+    Mistake::new("", format!("unknown key {key:?}"), format!("known keys: {}", known.join(", ")))
+}
+
+macro_rules! number {
+    ($($kind:ty),*) => {$(
+        impl Setting for $kind {
+            fn read(written: &Value) -> Option<Self> {
+                written.as_u64()?.try_into().ok()
+            }
+            fn write(&self) -> Value {
+                (*self).into()
+            }
+        }
+    )*};
+}
+number!(u32, u64, usize);
+
+impl Setting for Duration {
+    fn read(written: &Value) -> Option<Self> {
+        written.as_u64().map(Self::from_millis)
+    }
+    fn write(&self) -> Value {
+        u64::try_from(self.as_millis()).unwrap_or(u64::MAX).into()
+    }
+}
+
+impl Setting for bool {
+    fn read(written: &Value) -> Option<Self> {
+        written.as_bool()
+    }
+    fn write(&self) -> Value {
+        (*self).into()
+    }
+    fn remedy(_: &RangeInclusive<u64>) -> String {
+        "write true or false".to_owned()
+    }
+}
+
+impl<T: Setting> Setting for Option<T> {
+    fn read(written: &Value) -> Option<Self> {
+        T::read(written).map(Some)
+    }
+    fn write(&self) -> Value {
+        self.as_ref().map_or(Value::Null, Setting::write)
+    }
+    fn remedy(range: &RangeInclusive<u64>) -> String {
+        T::remedy(range)
+    }
+}

@@ -1,0 +1,147 @@
+//! Process guests: nova-init and what it starts, in process, network and mount namespaces of their own, behind the
+//! emulated muxer.
+//!
+//! ```text
+//! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link in the guest
+//! ```
+//!
+//! The guest sees a private `/run`, `/tmp` and `/etc/hosts`, and neither our folders nor those of other pods. It is not a
+//! security boundary like a microVM: kernel and file system are the machine's.
+
+use std::fs;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use nova_images::{APP_UID, RELAY_UID};
+
+use super::config::{GuestPlace, Link, LinkPorts};
+use super::{Boot, Guest, GuestError, config_bytes, failed, wait_for_socket};
+use crate::launch::{Launch, Mounts};
+
+/// Where the launcher puts things in a process guest.
+pub(crate) const GUEST_RUN: &str = "/run/nova";
+
+/// What process guests are made of.
+#[derive(Debug, Clone)]
+pub struct ProcessGuests {
+    /// Our own program: muxer and launcher.
+    pub self_exe: PathBuf,
+    /// Folder with nova-init, nova-relay, nova-shim, nova-lab.
+    pub bin_dir: PathBuf,
+    /// Folders that no guest may see: guest root and run dir.
+    pub hide: Vec<PathBuf>,
+}
+
+/// Whether process guests can have a device for pings: their kernel is this machine's, and so is its `/dev`.
+fn has_tun() -> bool {
+    fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").is_ok()
+}
+
+impl ProcessGuests {
+    pub(super) fn place(link: &str) -> GuestPlace {
+        GuestPlace {
+            link: Link::Unix { dir: link.to_owned() },
+            modules: Vec::new(),
+            is_guest_init: false,
+            separate_users: has_separate_users(),
+            has_tun: has_tun(),
+            programs: format!("{GUEST_RUN}/bin"),
+            is_emulated: false,
+            carries_half_close: false,
+        }
+    }
+
+    /// Files that every guest is started with.
+    pub(super) fn needs(&self) -> Vec<PathBuf> {
+        vec![self.self_exe.clone(), self.bin_dir.join("nova-init"), self.bin_dir.join("nova-relay")]
+    }
+
+    pub(super) async fn start(&self, boot: &Boot<'_>) -> Result<Guest, GuestError> {
+        if boot.placement.guest.command.is_empty() {
+            return Err(GuestError::Placement("guest.command is empty: name the program that the guest runs".into()));
+        }
+        let own = &boot.folders.own;
+        let link = own.join("link");
+        make_link_folder(&link)?;
+        write_config(boot, &Self::place(&format!("{GUEST_RUN}/link")))?;
+        let socket = boot.folders.shared.join(&boot.placement.socket_file);
+        let mux = self.mux(&socket, &link, boot.ports).without_links_in(&boot.folders.shared);
+        let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
+        wait_for_socket(&socket, &mux).await?;
+        let guest = boot.launch("guest", &self.self_exe, self.init(own, link), "guest.log")?;
+        Ok(Guest { children: vec![guest, mux], sandbox: None })
+    }
+
+    fn mux(&self, socket: &Path, link: &Path, ports: &LinkPorts) -> Launch {
+        let mut command = vec![self.self_exe.display().to_string(), "mux".into()];
+        command.extend(["--socket".into(), socket.display().to_string()]);
+        command.extend(["--guest".into(), link.display().to_string()]);
+        for port in ports.host.iter().chain(&ports.syscalls) {
+            command.extend(["--host-port".into(), port.to_string()]);
+        }
+        Launch::in_own_network(command)
+    }
+
+    fn init(&self, own: &Path, link: PathBuf) -> Launch {
+        let command =
+            [format!("{GUEST_RUN}/bin/nova-init"), "--config".into(), format!("{GUEST_RUN}/guest.json")].to_vec();
+        let mounts = Mounts {
+            stage: own.join("stage"),
+            config: own.join("guest.json"),
+            programs: self.bin_dir.clone(),
+            link,
+            sockets_gid: has_separate_users().then_some(APP_UID),
+            hide: self.hide.clone(),
+        };
+        Launch::in_own_network(command).with_mounts(mounts)
+    }
+}
+
+/// Writes `guest.json` for its owner only.
+pub(super) fn write_config(boot: &Boot<'_>, place: &GuestPlace) -> Result<(), GuestError> {
+    use std::io::Write;
+    let path = boot.folders.own.join("guest.json");
+    let _ = fs::remove_file(&path);
+    let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    let bytes = config_bytes(boot, place.clone())?;
+    file.and_then(|mut file| file.write_all(&bytes)).map_err(failed("write", &path))
+}
+
+/// Relay and app have different users and both make sockets here; sticky, so that neither can replace the other's.
+fn make_link_folder(link: &Path) -> Result<(), GuestError> {
+    let _ = fs::remove_dir_all(link);
+    fs::create_dir_all(link).map_err(failed("make", link))?;
+    fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(failed("set the mode of", link))
+}
+
+/// Whether relay and app can have users of their own here.
+fn has_separate_users() -> bool {
+    has_uids(&fs::read_to_string("/proc/self/uid_map").unwrap_or_default())
+}
+
+/// Whether a `uid_map` has the users of relay and app.
+fn has_uids(map: &str) -> bool {
+    [RELAY_UID, APP_UID].iter().all(|uid| {
+        map.lines().any(|line| {
+            let mut numbers = line.split_whitespace().map(str::parse::<u64>);
+            let (Some(Ok(first)), Some(Ok(_)), Some(Ok(count))) = (numbers.next(), numbers.next(), numbers.next())
+            else {
+                return false;
+            };
+            (first..first.saturating_add(count)).contains(&u64::from(*uid))
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relay_and_app_have_users_of_their_own_only_where_those_exist() {
+        assert!(!has_uids("         0       1000          1\n"));
+        assert!(!has_uids(""));
+        assert!(has_uids("         0          0 4294967295\n"));
+        assert!(has_uids("0 1000 1\n1 100000 65536\n"));
+    }
+}

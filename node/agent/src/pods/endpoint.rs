@@ -1,0 +1,136 @@
+//! A placed pod as the supervisor is told about it. In the protocol, zero and nothing are "the supervisor's default".
+
+use nix::unistd::{getegid, geteuid};
+use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, PortTarget, Protocol, TrustedProxy};
+use nova_proto::control::endpoint::Backend as WireBackend;
+use nova_proto::control::port::{Mode as WireMode, Proto};
+use nova_proto::control::{self, HybridVsock, State, UdsCarrier};
+use serde_json::Value;
+
+use crate::delivery::SocketStatus;
+use crate::placement::Placement;
+
+/// The endpoint of one boot of `placement` in `state`. Its app has a `socket` on the node, or its guest is at `backend`.
+pub(super) fn endpoint(
+    placement: &Placement,
+    generation: u64,
+    token: &[u8; 16],
+    state: State,
+    backend: &Backend,
+    socket: Option<&SocketStatus>,
+) -> control::Endpoint {
+    let endpoint = &placement.endpoint;
+    let file = socket.and_then(SocketStatus::file);
+    let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
+    // A container that is not called on its socket has a relay. Supervisors would take it for a guest that asks for the impossible.
+    let asked = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
+    control::Endpoint {
+        workload_id: endpoint.workload.id.to_string(),
+        spiffe_id: endpoint.workload.spiffe_id.to_string(),
+        pod_uid: endpoint.pod_uid.to_string(),
+        generation,
+        workload_ip: endpoint.ip.to_string(),
+        ports: endpoint.workload.ports.iter().map(|own| port(own, &endpoint.health)).collect(),
+        isolation: if placement.dedicated { "dedicated" } else { "shared" }.to_owned(),
+        state: state as i32,
+        limits: (endpoint.limits != Limits::default()).then(|| limits(&endpoint.limits)),
+        dependencies: endpoint.dependencies.iter().map(dependency).collect(),
+        credentials: endpoint.credentials.iter().cloned().collect(),
+        boot_token: token.to_vec(),
+        image_digest: endpoint.image.as_ref().map(ToString::to_string).unwrap_or_default(),
+        drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
+        backend: Some(backend),
+        delivery: asked.map(|socket| socket.asked.clone()).unwrap_or_default(),
+        ..control::Endpoint::default()
+    }
+}
+
+/// Supervisors see the user of a muxer on what its guest dials.
+fn wire_backend(backend: &Backend) -> WireBackend {
+    match backend {
+        Backend::Vsock { cid } => WireBackend::VsockCid(*cid),
+        Backend::Uds { file } => WireBackend::Uds(UdsCarrier { file: file.as_str().to_owned() }),
+        Backend::Hybrid { file, vmm_uid, half_close } => {
+            let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+            WireBackend::Hybrid(HybridVsock {
+                file: file.clone(),
+                vmm_uid: vmm_uid.unwrap_or(uid),
+                vmm_gid: vmm_uid.filter(|user| *user != uid).unwrap_or(gid),
+                half_close: *half_close,
+            })
+        }
+    }
+}
+
+fn port(port: &Port, plan: &HealthPlan) -> control::Port {
+    let (target_port, target_unix) = match &port.target {
+        PortTarget::Tcp(number) => (u32::from(*number), String::new()),
+        PortTarget::Socket(file) => (0, file.clone()),
+    };
+    let protocol = if port.protocol == Protocol::Tcp { "raw" } else { port.protocol.as_str() };
+    control::Port {
+        name: port.name.to_string(),
+        port: port.port.into(),
+        target_port,
+        target_unix,
+        mode: WireMode::from_str_name(&port.mode.as_str().to_uppercase()).unwrap_or_default() as i32,
+        protocol: Proto::from_str_name(&protocol.to_uppercase()).unwrap_or_default() as i32,
+        tls12: port.tls.tls12,
+        certificate: port.tls.certificate.clone().unwrap_or_default(),
+        strip_token: port.tls.strip_token,
+        proxy_protocol_v2: port.proxy_v2,
+        trusted_proxies: port.trusted_proxies.iter().map(trusted_proxy).collect(),
+        health: (port.health != HealthCheck::Connect || *plan != HealthPlan::default())
+            .then(|| health(&port.health, plan)),
+    }
+}
+
+fn trusted_proxy(proxy: &TrustedProxy) -> control::TrustedProxy {
+    control::TrustedProxy { from: proxy.from.to_string(), headers: proxy.headers.iter().cloned().collect() }
+}
+
+fn health(check: &HealthCheck, plan: &HealthPlan) -> control::HealthCheck {
+    let written = plan.written();
+    let number = |key: &str| written.get(key).and_then(Value::as_u64).and_then(|value| u32::try_from(value).ok());
+    control::HealthCheck {
+        http_path: if let HealthCheck::Http(path) = check { path.clone() } else { String::new() },
+        grpc: *check == HealthCheck::Grpc,
+        interval_ms: number("interval_ms").unwrap_or(0),
+        timeout_ms: number("timeout_ms").unwrap_or(0),
+        unhealthy_after: number("unhealthy_after").unwrap_or(0),
+    }
+}
+
+fn dependency(dependency: &Dependency) -> control::Dependency {
+    control::Dependency {
+        host: dependency.host.to_string(),
+        port: dependency.port.into(),
+        guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
+    }
+}
+
+/// Keys of limits are fields of the message; a test sends all of them.
+fn limits(limits: &Limits) -> control::Limits {
+    serde_json::from_value(Value::Object(limits.written())).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_has_a_cid_is_told_by_that() {
+        assert_eq!(wire_backend(&Backend::Vsock { cid: 42 }), WireBackend::VsockCid(42));
+    }
+
+    #[test]
+    fn every_limit_that_a_file_can_set_reaches_the_supervisor() {
+        let mut all = Limits::default();
+        for key in Limits::KEYS {
+            let is_set = [Value::from(2048), Value::from(true)].iter().any(|value| all.set(key, value).is_ok());
+            assert!(is_set, "{key}");
+        }
+        assert_eq!(serde_json::to_value(limits(&all)).expect("an object"), Value::Object(all.written()));
+        assert_eq!(all.written().len(), Limits::KEYS.len());
+    }
+}

@@ -1,0 +1,221 @@
+//! A node with the program and nothing else: the tests are its kubelet.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, geteuid};
+use nova_testkit::{PATIENCE, until};
+use nova_uds_csi::wire::csi::node_client::NodeClient;
+use nova_uds_csi::wire::csi::volume_capability::access_mode::Mode;
+use nova_uds_csi::wire::csi::volume_capability::{AccessMode, AccessType, MountVolume};
+use nova_uds_csi::wire::csi::{NodePublishVolumeRequest, NodeUnpublishVolumeRequest, VolumeCapability};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+pub(crate) const DRIVER: &str = "csi.aether.io";
+pub(crate) const A: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const B: &str = "1d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const C: &str = "2d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const GROUP: &str = "65532";
+
+pub(crate) struct Node {
+    dir: TempDir,
+    program: Option<Child>,
+}
+
+/// A row of the mount table.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Row {
+    pub(crate) place: PathBuf,
+    pub(crate) flags: String,
+    pub(crate) kind: String,
+    pub(crate) options: String,
+}
+
+impl Node {
+    /// Where the program does not run yet.
+    pub(crate) fn empty() -> Self {
+        Self { dir: tempfile::Builder::new().prefix("csi").tempdir().expect("a folder"), program: None }
+    }
+
+    pub(crate) fn start() -> Self {
+        let mut node = Self::empty();
+        node.run();
+        node
+    }
+
+    /// With mounts that nobody else sees, and no network. Needs root.
+    pub(crate) fn with_mounts() -> Self {
+        assert!(geteuid().is_root(), "this test needs root");
+        // Of this thread, and of the programs that it starts.
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).expect("namespaces");
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
+        let mut node = Self::empty();
+        // With it all mounts below it go.
+        mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).expect("mounted");
+        node.run();
+        node
+    }
+
+    /// Starts the program, and waits until a kubelet can find it.
+    pub(crate) fn run(&mut self) {
+        self.spawn();
+        until("the driver can be found", || UnixStream::connect(self.registration()).is_ok());
+    }
+
+    pub(crate) fn spawn(&mut self) {
+        let log = OpenOptions::new().create(true).append(true).open(self.path("log")).expect("a log");
+        self.program = Some(self.command().stderr(log).spawn().expect("it starts"));
+    }
+
+    /// The program, with the options of this node.
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nova-uds-csi"));
+        command.args(["--node-id", "node-1", "--kubelet-root"]).arg(self.path("k"));
+        command.arg("--root").arg(self.path("uds"));
+        command
+    }
+
+    /// Starts the program where only a few files may be open at first.
+    pub(crate) fn run_with_few_files(&mut self) {
+        let program = self.command();
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "ulimit -S -n 64 && exec \"$0\" \"$@\""]).arg(program.get_program()).args(program.get_args());
+        self.program = Some(shell.spawn().expect("it starts"));
+        until("the driver can be found", || UnixStream::connect(self.registration()).is_ok());
+    }
+
+    /// How many files the program may open, and how many it could be allowed.
+    pub(crate) fn most_files(&self) -> (String, String) {
+        let program = self.program.as_ref().expect("it runs");
+        let limits = fs::read_to_string(format!("/proc/{}/limits", program.id())).expect("limits");
+        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("one of them");
+        let mut numbers = files.split_whitespace().map(str::to_owned);
+        (numbers.next().expect("the soft one"), numbers.next().expect("the hard one"))
+    }
+
+    pub(crate) fn terminate(&self) {
+        self.signal(Signal::SIGTERM);
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        let program = self.program.as_ref().expect("it runs");
+        kill(Pid::from_raw(program.id().try_into().expect("a pid")), signal).expect("it runs");
+    }
+
+    /// Waits for the end of the program. Meanwhile the connections of this test can say goodbye.
+    pub(crate) async fn ended(&mut self) -> ExitStatus {
+        let mut program = self.program.take().expect("it runs");
+        let ended = async {
+            loop {
+                if let Some(status) = program.try_wait().expect("a child") {
+                    return status;
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(PATIENCE, ended).await.expect("the driver ends")
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// The driver's socket.
+    pub(crate) fn calls(&self) -> PathBuf {
+        self.path("k/plugins").join(DRIVER).join("csi.sock")
+    }
+
+    /// The socket by which a kubelet finds the driver.
+    pub(crate) fn registration(&self) -> PathBuf {
+        self.path("k/plugins_registry").join(format!("{DRIVER}-reg.sock"))
+    }
+
+    /// What the program has said.
+    pub(crate) fn said(&self) -> String {
+        fs::read_to_string(self.path("log")).expect("a log")
+    }
+
+    pub(crate) async fn driver(&self) -> NodeClient<Channel> {
+        NodeClient::new(connect(&self.calls()).await)
+    }
+
+    /// The folder of a pod, as the supervisor finds it.
+    pub(crate) fn folder(&self, pod: &str) -> PathBuf {
+        self.path("uds").join(pod)
+    }
+
+    /// Where the kubelet wants a volume.
+    pub(crate) fn target(&self, pod: &str, volume: &str) -> PathBuf {
+        self.path("k/pods").join(pod).join("volumes/kubernetes.io~csi").join(volume).join("mount")
+    }
+
+    /// What a kubelet asks for a volume of a pod with this `fsGroup`.
+    pub(crate) fn volume(&self, pod: &str, volume: &str, group: &str) -> NodePublishVolumeRequest {
+        let target = self.target(pod, volume);
+        fs::create_dir_all(target.parent().expect("a folder")).expect("made");
+        let mount = MountVolume { volume_mount_group: group.to_owned(), ..MountVolume::default() };
+        let context = [
+            ("csi.storage.k8s.io/ephemeral", "true"),
+            ("csi.storage.k8s.io/pod.uid", pod),
+            // Names that the pod's author chooses lead nowhere.
+            ("csi.storage.k8s.io/pod.name", "../../name"),
+            ("csi.storage.k8s.io/pod.namespace", "../../namespace"),
+            ("csi.storage.k8s.io/serviceAccount.name", "/etc"),
+        ];
+        NodePublishVolumeRequest {
+            volume_id: format!("../../{pod}-{volume}"),
+            target_path: target.display().to_string(),
+            volume_capability: Some(VolumeCapability {
+                access_type: Some(AccessType::Mount(mount)),
+                access_mode: Some(AccessMode { mode: Mode::SingleNodeWriter.into() }),
+            }),
+            volume_context: context.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            ..NodePublishVolumeRequest::default()
+        }
+    }
+
+    pub(crate) fn removal(&self, pod: &str, volume: &str) -> NodeUnpublishVolumeRequest {
+        let target_path = self.target(pod, volume).display().to_string();
+        NodeUnpublishVolumeRequest { volume_id: format!("../../{pod}-{volume}"), target_path }
+    }
+
+    /// What is mounted on the node, without the node's own file system.
+    pub(crate) fn mounted(&self) -> Vec<Row> {
+        let table = fs::read_to_string("/proc/thread-self/mountinfo").expect("a mount table");
+        let rows = table.lines().map(|line| {
+            let fields: Vec<&str> = line.split(' ').collect();
+            let system = fields.iter().position(|field| *field == "-").expect("a file system");
+            Row {
+                place: fields[4].into(),
+                flags: fields[5].to_owned(),
+                kind: fields[system + 1].to_owned(),
+                options: fields[system + 3].to_owned(),
+            }
+        });
+        rows.filter(|row| row.place != self.dir.path() && row.place.starts_with(self.dir.path())).collect()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if let Some(mut program) = self.program.take() {
+            let _ = program.kill();
+            let _ = program.wait();
+        }
+        let _ = umount2(self.dir.path(), MntFlags::MNT_DETACH);
+    }
+}
+
+pub(crate) async fn connect(socket: &Path) -> Channel {
+    let address = format!("unix://{}", socket.display());
+    Endpoint::from_shared(address).expect("an address").connect().await.expect("connected")
+}

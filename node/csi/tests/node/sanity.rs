@@ -1,0 +1,25 @@
+//! The conformance suite of the Container Storage Interface, as far as it is about what this driver has.
+
+use std::process::Command;
+
+use nova_testkit::programs::installed;
+
+use super::fixture::Node;
+
+#[test]
+#[ignore = "interop: needs csi-sanity"]
+fn the_conformance_suite_finds_no_fault() {
+    let sanity = installed("csi-sanity");
+    let node = Node::start();
+    let output = Command::new(sanity)
+        .arg(format!("--csi.endpoint=unix://{}", node.calls().display()))
+        .arg(format!("--csi.mountdir={}", node.path("mount").display()))
+        .arg(format!("--csi.stagingdir={}", node.path("staging").display()))
+        .args(["--ginkgo.no-color", "--ginkgo.focus=Identity Service|Node Service"])
+        // It wants a volume of a controller, which inline volumes do not have.
+        .arg("--ginkgo.skip=should remove target path")
+        .output()
+        .expect("it runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains(" 10 Passed | 0 Failed "), "{text}");
+}

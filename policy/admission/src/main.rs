@@ -1,0 +1,152 @@
+//! `nova-admission`: the webhook, and the watch of policies for whoever places pods.
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use clap::{Args, Parser, Subcommand};
+use http::uri::Authority;
+use nova_admission::api::Api;
+use nova_admission::certificate::Certificate;
+use nova_admission::pod::Site;
+use nova_admission::server::{self, Webhook};
+use nova_admission::table::Table;
+use nova_admission::watch::Follower;
+use nova_alloc::wipe_blocks_of_this_thread;
+use nova_daemon::config::SandboxConfig;
+use nova_daemon::part::Parts;
+use nova_daemon::privileges::{self, CapabilitySet};
+use nova_daemon::process::{self, Ending};
+use nova_daemon::sandbox::{Sandbox, SandboxError};
+
+#[global_allocator]
+static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
+
+/// Tells authors of pods and policies what is wrong with the socket that they ask for.
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// Run with seccomp alone if the kernel has no Landlock
+    #[arg(long, global = true)]
+    allow_no_landlock: bool,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Answer the API server: a validating webhook for pods and endpointpolicies
+    Serve(Serve),
+    /// Keep a file that says which policy counts for each service, for whoever places pods
+    Policies(Policies),
+}
+
+#[derive(Args)]
+struct Serve {
+    /// Address and port to listen on; with port 0 any that is free. Standard output says which
+    #[arg(long, default_value = "[::]:8443")]
+    listen: SocketAddr,
+    /// PEM file with the certificate and those of its issuers; followed
+    #[arg(long)]
+    certificate: PathBuf,
+    /// PEM file with the certificate's key; followed
+    #[arg(long)]
+    key: PathBuf,
+    /// The CSI driver whose volumes have the sockets
+    #[arg(long, default_value = nova_proto::uds::DRIVER)]
+    driver: String,
+    /// Runtime classes whose pods are virtual machines; may be given more than once
+    #[arg(long = "machine-class", default_value = "nova")]
+    machines: Vec<String>,
+}
+
+#[derive(Args)]
+struct Policies {
+    /// The file to keep; it is replaced as a whole
+    #[arg(long)]
+    file: PathBuf,
+    /// Host and port of the API server
+    #[arg(long, default_value = "kubernetes.default.svc")]
+    server: Authority,
+    /// PEM file with the API server's CA; read for each connection
+    #[arg(long, default_value = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt")]
+    ca: PathBuf,
+    /// File with the token of an account that may get, list and watch endpointpolicies; read for each connection
+    #[arg(long, default_value = "/var/run/secrets/kubernetes.io/serviceaccount/token")]
+    token: PathBuf,
+}
+
+fn main() -> ExitCode {
+    match run(Cli::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Everything runs on this one thread, and what it frees is wiped: the key and the token go through buffers of libraries.
+fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
+    privileges::drop(CapabilitySet::empty(), None)?;
+    wipe_blocks_of_this_thread();
+    process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
+    confine(&command, allow_no_landlock)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let mut ending = Ending::watch()?;
+        match command {
+            Command::Serve(options) => serve(options, &mut ending).await,
+            Command::Policies(options) => {
+                tokio::select! {
+                    never = follow(options) => match never {},
+                    () = ending.wait() => Ok(()),
+                }
+            }
+        }
+    })
+}
+
+fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
+    // This program has no production mode. In a cluster, `runAsNonRoot` refuses root.
+    if rustix::process::geteuid().is_root() {
+        tracing::warn!("running as uid 0; set runAsNonRoot and runAsUser");
+    }
+    let mut sandbox = Sandbox::new(&SandboxConfig { allow_root: true, allow_no_landlock, read: Vec::new() });
+    match command {
+        Command::Serve(options) => {
+            sandbox.read(&options.certificate);
+            sandbox.read(&options.key);
+        }
+        Command::Policies(options) => {
+            sandbox.read(&options.ca);
+            sandbox.read(&options.token);
+            sandbox.write(&options.file);
+            sandbox.resolve(options.server.host());
+        }
+    }
+    match sandbox.enter() {
+        Err(SandboxError::NoLandlock) => {
+            anyhow::bail!("Landlock is not available; enable it, or pass --allow-no-landlock")
+        }
+        entered => Ok(entered.map(drop)?),
+    }
+}
+
+async fn serve(options: Serve, ending: &mut Ending) -> anyhow::Result<()> {
+    let certificate = Arc::new(Certificate::open(options.certificate, options.key)?);
+    let tls = server::acceptor(Arc::clone(&certificate))?;
+    let listener =
+        server::listen(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
+    writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
+    tokio::spawn(Parts::new(vec![certificate]).follow());
+    let webhook = Webhook::new(Site { driver: options.driver, machines: options.machines });
+    server::serve(listener, tls, Arc::new(webhook), ending.wait()).await;
+    Ok(())
+}
+
+async fn follow(Policies { file, server, ca, token }: Policies) -> std::convert::Infallible {
+    Follower::new(Api { server, ca, token }, |table: &Table| table.write(&file)).run().await
+}

@@ -1,0 +1,154 @@
+//! `nova-policy profile`: system calls and programs of an app, from the log of what it did to a signed file.
+
+mod release;
+mod sources;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use nova_profile::{Change, ProfileError, Role};
+
+use super::{HELD, REFUSED, files};
+
+#[derive(Subcommand)]
+pub(super) enum Profile {
+    /// Propose a profile that allows what the audit log shows of an app
+    Propose(sources::Propose),
+    /// Read the seccomp profile of OCI, Docker or the Security Profiles Operator
+    Import(sources::Import),
+    /// Write the seccomp part for container runtimes
+    Export(sources::Export),
+    /// List what a profile allows that the live one does not, and who must approve it: exit 0 nobody, 3 somebody
+    Diff {
+        /// The profile
+        file: PathBuf,
+        /// The live one, signed or not; without it everything is new
+        #[arg(long)]
+        from: Option<PathBuf>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Approve a profile with your key
+    Approve(release::Approve),
+    /// Sign a profile whose changes are approved, for nodes
+    Sign(release::Sign),
+    /// Check a signed profile as a node does: exit 2 when it is refused
+    Verify {
+        /// The signed file
+        file: PathBuf,
+        /// Keys that may sign: {kid: [algorithm, PEM]}
+        #[arg(long)]
+        keys: PathBuf,
+    },
+    /// Print the JSON schema of profiles, for editors
+    Schema,
+}
+
+/// Runs a command. What a profile is refused for is printed as JSON, with exit code 2.
+pub(super) fn run(command: Profile) -> anyhow::Result<ExitCode> {
+    // The standard output of these commands is usually redirected to a file, where an error would go unnoticed.
+    let prints_profile = matches!(command, Profile::Propose(_) | Profile::Import(_) | Profile::Export(_));
+    let done = match command {
+        Profile::Propose(propose) => sources::propose(propose),
+        Profile::Import(import) => sources::import(import),
+        Profile::Export(export) => sources::export(&export),
+        Profile::Diff { file, from, json } => diff(&file, from.as_deref(), json),
+        Profile::Approve(approve) => release::approve(&approve),
+        Profile::Sign(sign) => release::sign(&sign),
+        Profile::Verify { file, keys } => release::verify(&file, &keys),
+        Profile::Schema => {
+            println!("{:#}", nova_profile::schema()?);
+            Ok(ExitCode::SUCCESS)
+        }
+    };
+    done.or_else(|error| match error.downcast::<ProfileError>() {
+        Ok(refused) => {
+            let (reason, message) = (refused.reason(), refused.to_string());
+            if prints_profile {
+                eprintln!("nova-policy: {message}");
+            }
+            println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": message }));
+            Ok(ExitCode::from(REFUSED))
+        }
+        Err(error) => Err(error),
+    })
+}
+
+fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode> {
+    let next = read(file)?;
+    let live = from.map(read).transpose()?;
+    let changes = nova_profile::compare(live.as_ref(), &next);
+    let held = changes.iter().any(|change| change.role().is_some());
+    if json {
+        let rows = changes.iter().map(|change| {
+            let mut row = serde_json::json!(change);
+            row["approver"] = change.role().map(Role::as_str).into();
+            row
+        });
+        let verdict = if held { "held" } else { "sign" };
+        let rows: Vec<_> = rows.collect();
+        let report = serde_json::json!({ "verdict": verdict, "sha256": next.sha256(), "changes": rows });
+        println!("{report:#}");
+    } else {
+        print(&next, &changes);
+    }
+    Ok(if held { ExitCode::from(HELD) } else { ExitCode::SUCCESS })
+}
+
+/// For people: the risks first, each with its reason; then the rest of what is new, and what is gone.
+fn print(next: &nova_profile::Profile, changes: &[Change]) {
+    let of = |role| changes.iter().filter(move |change| change.role() == role);
+    let (risks, plain, gone) = (Some(Role::Security), Some(Role::Owner), None);
+    println!("{} of tenant {}, {}, serial {}", next.workload, next.tenant, next.image, next.serial);
+    for (role, title) in [
+        (risks, "new, and a risk: security must approve"),
+        (plain, "new: the app's owner must approve"),
+        (gone, "no longer allowed"),
+    ] {
+        if of(role).next().is_some() {
+            println!("\n{title}");
+        }
+        let calls: Vec<&str> =
+            of(role).filter(|change| is_plain_call(change)).map(|change| change.what.as_str()).collect();
+        wrapped(&calls);
+        for change in of(role).filter(|change| !is_plain_call(change)) {
+            println!("  {:<8} {}", change.kind.as_str(), change.what);
+            if change.added && !change.risk.is_empty() {
+                println!("           {}", change.risk);
+            }
+        }
+    }
+    if changes.iter().all(|change| change.role().is_none()) {
+        println!("\nnothing new: it can be signed without an approval");
+    }
+}
+
+/// Names of calls without a risk need no line each.
+fn is_plain_call(change: &Change) -> bool {
+    change.kind == nova_profile::Kind::Call && (change.risk.is_empty() || !change.added)
+}
+
+fn wrapped(names: &[&str]) {
+    let mut line = String::from("  calls   ");
+    for name in names {
+        if line.len() + name.len() > 110 {
+            println!("{line}");
+            line = String::from("          ");
+        }
+        line.push(' ');
+        line.push_str(name);
+    }
+    if !names.is_empty() {
+        println!("{line}");
+    }
+}
+
+/// Reads a profile, also out of a signed file: what it says is looked at, not trusted.
+fn read(path: &Path) -> anyhow::Result<nova_profile::Profile> {
+    let text = files::read(path)?;
+    let inner = serde_json::from_slice::<serde_json::Value>(&text).ok();
+    let inner = inner.and_then(|file| file.get("jws").and(file.get("profile")).map(ToString::to_string));
+    Ok(nova_profile::Profile::parse(inner.as_deref().map_or(text.as_slice(), str::as_bytes))?)
+}

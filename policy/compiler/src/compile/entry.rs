@@ -1,0 +1,54 @@
+//! One rule as the engines read it, and the order of the lists it stands in.
+
+use nova_engine::data::{NodeData, PortEntry, RuleEntry, WorkloadEntry};
+use nova_model::{Port, Workload};
+
+use crate::rules::{Destination, Rule};
+
+/// What a rule with a parent proxy needs of the supervisor.
+const VIA: &str = "via";
+
+pub(super) fn rule_entry(rule: &Rule, rank: u32) -> RuleEntry {
+    let mut entry = RuleEntry { rank, ..rule.entry.clone() };
+    if let Destination::External { via: Some(_), .. } = &rule.to {
+        entry.needs.push(VIA.to_owned());
+    }
+    entry
+}
+
+pub(super) fn workload_entry(workload: &Workload) -> WorkloadEntry {
+    let port = |port: &Port| PortEntry { port: port.port, mode: port.mode, protocol: port.protocol };
+    WorkloadEntry {
+        tenant: workload.tenant.to_string(),
+        spiffe_id: workload.spiffe_id.clone(),
+        labels: workload.labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+        ports: workload.ports.iter().map(|spec| (spec.name.to_string(), port(spec))).collect(),
+    }
+}
+
+/// Puts the lists into the order of their keys, with one entry per key. Rules of one key stay in the order of rank.
+pub(super) fn sort(data: &mut NodeData) {
+    for egress in data.egress.values_mut() {
+        merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);
+        merge(&mut egress.cidr, |entry| (entry.cidr, entry.port), |entry| &mut entry.rules);
+        merge(&mut egress.icmp, |entry| entry.cidr, |entry| &mut entry.rules);
+    }
+    for port in data.ingress.values_mut().flat_map(|ports| ports.values_mut()) {
+        merge(&mut port.cidr, |entry| entry.cidr, |entry| &mut entry.rules);
+        for peers in port.external.values_mut() {
+            merge(&mut peers.prefix, |entry| entry.prefix.clone(), |entry| &mut entry.rules);
+            merge(&mut peers.dns_suffix, |entry| entry.suffix.clone(), |entry| &mut entry.rules);
+        }
+    }
+}
+
+fn merge<T, K: Ord>(list: &mut Vec<T>, key: impl Fn(&T) -> K, rules: impl Fn(&mut T) -> &mut Vec<RuleEntry>) {
+    list.sort_by_cached_key(&key);
+    list.dedup_by(|later, first| {
+        if key(later) != key(first) {
+            return false;
+        }
+        rules(first).append(rules(later));
+        true
+    });
+}

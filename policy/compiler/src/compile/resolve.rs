@@ -1,0 +1,188 @@
+//! Finds the workloads that rules speak of.
+
+use std::collections::BTreeMap;
+
+use nova_daemon::report::{Problem, Report};
+use nova_model::{Port, Table, Workload};
+
+use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, foreign_uri, refusal};
+
+/// Most (caller, callee) pairs of all rules together: selectors multiply, and every pair is an entry in some bundle.
+const MAX_PAIRS: usize = 2_000_000;
+/// Most bytes of rules in all those entries together, roughly: a rule of a thousand paths in each of them would fill any
+/// memory, and no node accepts a bundle of more than 64 MiB.
+const MAX_BYTES: usize = 2 << 30;
+
+/// An entry without texts, and what a text takes beside its length.
+const ENTRY_BYTES: usize = 250;
+const TEXT_BYTES: usize = 60;
+
+/// A rule with the workloads it speaks of. Lists are empty for sides that are not workloads.
+pub(super) struct Resolved<'a> {
+    pub(super) rule: &'a Rule,
+    pub(super) rank: u32,
+    pub(super) sources: Vec<&'a Workload>,
+    pub(super) targets: Vec<(&'a Workload, &'a Port)>,
+}
+
+/// Resolves every rule; what cannot be resolved is in the report.
+pub(super) fn all<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report) -> Vec<Resolved<'a>> {
+    let mut resolver =
+        Resolver { file: &rules.file, table, by_tenant: BTreeMap::new(), by_label: BTreeMap::new(), report };
+    resolver.index();
+    let (mut pairs, mut bytes) = (0usize, 0usize);
+    let mut all = Vec::new();
+    for (rank, rule) in (0u32..).zip(&rules.rules) {
+        let resolved = resolver.rule(rule, rank);
+        let count = resolved.sources.len().max(1).saturating_mul(resolved.targets.len().max(1));
+        pairs = pairs.saturating_add(count);
+        bytes = bytes.saturating_add(count.saturating_mul(weight(rule)));
+        if resolver.report.is_full() {
+            break;
+        }
+        if pairs > MAX_PAIRS {
+            let message = format!("with this rule the file covers more than {MAX_PAIRS} pairs of workloads");
+            resolver.fail(rule, message, "narrow its selectors, or split the table");
+            break;
+        }
+        if bytes > MAX_BYTES {
+            let message = "with this rule the file compiles to more than 2 GiB".to_owned();
+            resolver.fail(rule, message, "narrow its selectors, list fewer paths, or split the table");
+            break;
+        }
+        all.push(resolved);
+    }
+    all
+}
+
+/// About how many bytes one entry of the rule takes.
+fn weight(rule: &Rule) -> usize {
+    // Texts and numbers always have a JSON form, in which a comma or more stands beside each.
+    let json = serde_json::to_string(&rule.entry).unwrap_or_default();
+    ENTRY_BYTES + json.len() + json.matches(',').count() * TEXT_BYTES
+}
+
+struct Resolver<'a, 'r> {
+    file: &'a str,
+    table: &'a Table,
+    /// Tenant, then workload id.
+    by_tenant: BTreeMap<&'a str, BTreeMap<&'a str, &'a Workload>>,
+    /// Tenant, name and value of a label, to the workloads that have it.
+    by_label: BTreeMap<(&'a str, &'a str, &'a str), Vec<&'a Workload>>,
+    report: &'r mut Report,
+}
+
+impl<'a> Resolver<'a, '_> {
+    fn index(&mut self) {
+        for workload in self.table.endpoints.iter().map(|row| &row.endpoint.workload) {
+            let workloads = self.by_tenant.entry(workload.tenant.as_str()).or_default();
+            workloads.entry(workload.id.as_str()).or_insert(workload);
+        }
+        for (tenant, workloads) in &self.by_tenant {
+            for workload in workloads.values() {
+                for (name, value) in &workload.labels {
+                    self.by_label.entry((tenant, name, value)).or_default().push(workload);
+                }
+            }
+        }
+    }
+
+    fn rule(&mut self, rule: &'a Rule, rank: u32) -> Resolved<'a> {
+        let sources = match &rule.from {
+            Source::Workload(id) => self.workload(rule, id.as_str(), "from"),
+            Source::Labels(labels) => self.labels(rule, labels, "from"),
+            Source::Range(_) | Source::Token(_) => Vec::new(),
+            Source::External { name, .. } => {
+                let ours = matches!(name, PeerPattern::Uri(uri) if !foreign_uri(uri, &self.table.trust_domain));
+                if ours {
+                    let message =
+                        format!("an external CA cannot speak for our trust domain {}", self.table.trust_domain);
+                    self.fail(rule, message, "name a workload, or an identity of the CA's own domain");
+                }
+                Vec::new()
+            }
+        };
+        let (found, port) = match &rule.to {
+            Destination::Workload { workload, port } => (self.workload(rule, workload.as_str(), "to"), Some(port)),
+            Destination::Labels { labels, port } => (self.labels(rule, labels, "to"), Some(port)),
+            Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => (Vec::new(), None),
+        };
+        let mut targets = Vec::new();
+        if let Some(name) = port {
+            for workload in found {
+                match workload.port(name.as_str()) {
+                    Some(port) => {
+                        self.port_fits(rule, workload, port);
+                        targets.push((workload, port));
+                    }
+                    None => self.unknown_port(rule, workload, name.as_str()),
+                }
+            }
+        }
+        Resolved { rule, rank, sources, targets }
+    }
+
+    fn workload(&mut self, rule: &Rule, id: &str, side: &str) -> Vec<&'a Workload> {
+        let known = self.by_tenant.get(rule.tenant.as_str());
+        if let Some(workload) = known.and_then(|workloads| workloads.get(id)) {
+            return vec![workload];
+        }
+        let names: Vec<&str> = known.into_iter().flatten().map(|(name, _)| *name).take(8).collect();
+        let remedy = if names.is_empty() {
+            format!("tenant {:?} has no workload: check the tenant", rule.tenant.as_str())
+        } else {
+            format!("known workloads of the tenant: {}", names.join(", "))
+        };
+        self.fail(rule, format!("{side}: unknown workload {id:?} in tenant {:?}", rule.tenant.as_str()), remedy);
+        Vec::new()
+    }
+
+    fn labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
+        let fits =
+            |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
+        // The rarest label first: the others only narrow it.
+        let mut rarest: &[&'a Workload] = &[];
+        for (index, (name, value)) in labels.iter().enumerate() {
+            let known = self.by_label.get(&(rule.tenant.as_str(), name.as_str(), value.as_str()));
+            let known = known.map(Vec::as_slice).unwrap_or_default();
+            if index == 0 || known.len() < rarest.len() {
+                rarest = known;
+            }
+        }
+        let found: Vec<&'a Workload> = rarest.iter().copied().filter(fits).collect();
+        if labels.is_empty() {
+            self.fail(rule, format!("{side}: an empty selector covers the whole tenant"), "name at least one label");
+        } else if found.is_empty() {
+            self.fail(rule, format!("{side}: no workload has these labels"), "check the labels of the endpoints");
+        }
+        found
+    }
+
+    fn unknown_port(&mut self, rule: &Rule, workload: &Workload, name: &str) {
+        let names: Vec<&str> = workload.ports.iter().map(|port| port.name.as_str()).collect();
+        let remedy = if names.is_empty() {
+            format!("give {} a port in its endpoint", workload.id)
+        } else {
+            format!("ports of {}: {}", workload.id, names.join(", "))
+        };
+        self.fail(rule, format!("to: workload {} has no port {name:?}", workload.id), remedy);
+    }
+
+    /// Which callers a port can tell apart depends on its mode and protocol.
+    fn port_fits(&mut self, rule: &Rule, workload: &Workload, port: &Port) {
+        if let Some((message, remedy)) = refusal(rule, port.mode, port.protocol) {
+            self.fail(rule, format!("port {} of {} {message}", port.name, workload.id), remedy);
+        }
+    }
+
+    fn fail(&mut self, rule: &Rule, message: String, remedy: impl Into<String>) {
+        self.report.push(Problem {
+            file: self.file.to_owned(),
+            line: rule.at.line,
+            column: rule.at.column,
+            subject: format!("rule {}", rule.entry.id),
+            message,
+            remedy: remedy.into(),
+        });
+    }
+}

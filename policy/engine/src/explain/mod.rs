@@ -1,0 +1,206 @@
+//! Why a decision came out as it did: the verdict, then for every rule of the workload which test failed.
+
+mod ways;
+
+use std::fmt;
+
+use serde::Serialize;
+
+use self::ways::Ways;
+pub use crate::condition::Test;
+use crate::condition::{self, About};
+use crate::data::NodeData;
+use crate::decision::Decision;
+use crate::engine::Policy;
+use crate::input::{Direction, Input, Phase};
+use crate::path::Ambiguity;
+use crate::{reference, suggest};
+
+/// Most rules listed.
+const MAX_RULES: usize = 50;
+
+/// The steps of one decision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Explanation {
+    /// What was asked.
+    pub input: Input,
+    /// Revision of the bundle it was decided with.
+    pub revision: String,
+    /// Serial of that bundle.
+    pub serial: u64,
+    /// The verdict.
+    pub decision: Decision,
+    /// Rules of the workload, candidates first.
+    pub rules: Vec<Considered>,
+    /// Rules left out for length.
+    pub omitted: usize,
+    /// What would have allowed it, for people; empty when it was allowed.
+    pub hint: String,
+}
+
+/// One rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Considered {
+    /// Its id.
+    pub rule: String,
+    /// It belongs to this pair: the tests of the pair all passed.
+    pub candidate: bool,
+    /// All tests passed.
+    pub matches: bool,
+    /// It is in audit mode.
+    pub audit: bool,
+    /// The tests in order.
+    pub tests: Vec<Test>,
+    #[serde(skip)]
+    rank: u32,
+}
+
+/// Explains a decision natively from the policy's data.
+#[must_use]
+pub fn explain(policy: &Policy, input: &Input) -> Explanation {
+    let data = policy.data();
+    let candidates = reference::candidates(data, input);
+    let decision = reference::verdict(&candidates, input);
+    let mut rules: Vec<Considered> = ways::all(data, input).values().map(|ways| finish(ways, input)).collect();
+    rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
+    let omitted = rules.len().saturating_sub(MAX_RULES);
+    rules.truncate(MAX_RULES);
+    let hint =
+        if decision.allow { String::new() } else { lacking(&rules).unwrap_or_else(|| hint(data, input, &decision)) };
+    Explanation {
+        input: input.clone(),
+        revision: policy.revision().to_owned(),
+        serial: policy.serial(),
+        decision,
+        rules,
+        omitted,
+        hint,
+    }
+}
+
+impl fmt::Display for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = match (self.decision.allow, self.decision.would_deny) {
+            (true, true) => "ALLOW (audit mode: would deny)",
+            (true, false) => "ALLOW",
+            (false, _) => "DENY",
+        };
+        write!(f, "{verdict}  reason={}", self.decision.reason.as_str())?;
+        if !self.decision.rule_id.is_empty() {
+            write!(f, " rule={}", self.decision.rule_id)?;
+        }
+        if !self.decision.credential.is_empty() {
+            write!(f, " credential={}", self.decision.credential)?;
+        }
+        writeln!(f, " revision={}", self.revision)?;
+        if self.rules.is_empty() {
+            writeln!(f, "no rule speaks of this workload in this direction")?;
+        }
+        for rule in &self.rules {
+            let standing = match (rule.candidate, rule.matches) {
+                (_, true) => "matches",
+                (true, false) => "candidate",
+                (false, false) => "other pair",
+            };
+            writeln!(f, "rule {} ({standing}{})", rule.rule, if rule.audit { ", audit" } else { "" })?;
+            for test in &rule.tests {
+                let mark = if test.ok { "ok  " } else { "FAIL" };
+                writeln!(f, "  {mark} {:<14} wanted {}  got {}", test.test, test.wanted, test.got)?;
+            }
+        }
+        if self.omitted > 0 {
+            writeln!(f, "and {} more rules of other pairs", self.omitted)?;
+        }
+        if !self.hint.is_empty() {
+            writeln!(f, "{}", self.hint)?;
+        }
+        Ok(())
+    }
+}
+
+/// Shows the way that passed, or else the one that came closest, and adds the tests of the request.
+fn finish(ways: &Ways<'_>, input: &Input) -> Considered {
+    let rule = ways.rule;
+    let passed = |way: &&Vec<Test>| way.iter().filter(|test| test.ok).count();
+    let best = ways.tests.iter().find(|way| way.iter().all(|test| test.ok));
+    let candidate = best.is_some();
+    let mut tests = best.or_else(|| ways.tests.iter().max_by_key(passed)).cloned().unwrap_or_default();
+    if input.phase() == Phase::Opaque {
+        let got = if rule.l4 { "no http block" } else { "an http block" };
+        tests.push(Test::new("opaque", "a rule without an http block", Some(got), rule.l4));
+    }
+    if input.phase() == Phase::Request {
+        tests.extend(condition::tests(About::Request, rule, input));
+    }
+    tests.extend(condition::tests(About::Supervisor, rule, input));
+    let matches = tests.iter().all(|test| test.ok);
+    Considered { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests, rank: rule.rank }
+}
+
+/// What a rule needs of the supervisor that would grant the input otherwise. That is tested last.
+fn lacking(rules: &[Considered]) -> Option<String> {
+    rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
+        let test = rule.tests.iter().find(|test| !test.ok).filter(|test| test.test == "supported")?;
+        let (id, needs) = (&rule.rule, &test.wanted);
+        Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] of its configuration"))
+    })
+}
+
+fn destination(input: &Input) -> String {
+    let host = input.dest_host().unwrap_or("(none)");
+    input.dest_port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
+}
+
+fn hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
+    use crate::decision::DecisionReason as Reason;
+    let workload = input.workload();
+    let Some(entry) = data.workloads.get(workload) else {
+        let remedy = suggest::workload(workload, data)
+            .map_or_else(|| "was it compiled for this node?".to_owned(), |meant| format!("did you mean {meant}?"));
+        return format!("workload {workload:?} is not in this bundle: {remedy}");
+    };
+    match (decision.reason, input.direction()) {
+        (Reason::NoGrant, Direction::Egress) => {
+            let host = input.dest_host().unwrap_or_default();
+            let meant = suggest::host(host, data)
+                .map(|meant| format!("no rule of this bundle leads to {host}: did you mean {meant}? Otherwise: "));
+            let remedy = format!("no rule from workload {workload} to {}: add one", destination(input));
+            meant.unwrap_or_default() + &remedy
+        }
+        (Reason::NoGrant, Direction::Ingress) => {
+            let port = input.port().unwrap_or("(none)");
+            if !entry.ports.is_empty() && !entry.ports.contains_key(port) {
+                let known: Vec<&str> = entry.ports.keys().map(String::as_str).collect();
+                return format!("workload {workload} has no port {port}, only {}", known.join(", "));
+            }
+            let who = input.peer().or(input.src_ip()).unwrap_or("this caller");
+            let meant = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
+            let meant = meant.map(|meant| format!(", or did you mean {meant}?")).unwrap_or_default();
+            format!("no rule from {who} to port {port} of {workload}: add one{meant}")
+        }
+        (Reason::L7Mismatch, _) => format!(
+            "a rule of the pair must list {} {}{}",
+            input.method().unwrap_or("the method"),
+            input.path().unwrap_or("the path"),
+            condition::ALL
+                .iter()
+                .filter_map(|condition| condition.remedy(input))
+                .fold(String::new(), |all, one| format!("{all}, with {one}"))
+        ),
+        (Reason::EscapedSlash | Reason::EscapedPercent | Reason::EmptySegment, _) => {
+            let all = Ambiguity::all_in(input.path().unwrap_or_default());
+            let (options, shown): (Vec<_>, Vec<_>) =
+                all.map(|one| (format!("`{}: true`", one.option()), one.shown())).unzip();
+            format!(
+                "a rule of the pair must have an http block with {}; all others refuse {} in paths",
+                options.join(" and "),
+                shown.join(" and ")
+            )
+        }
+        (Reason::BadPath, _) => {
+            "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
+        }
+        (Reason::NeedsOpaqueGrant, _) => "uninspected bytes need a rule of the pair without an http block".to_owned(),
+        _ => String::new(),
+    }
+}

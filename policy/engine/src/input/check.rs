@@ -1,0 +1,146 @@
+//! What an input that was read back must look like: exactly what a supervisor writes.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use nova_model::host::{Host, HostError};
+use nova_proto::ids::SpiffeId;
+use serde::de::{Error as _, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+use thiserror::Error;
+
+use super::{Direction, Fields, Input, Phase, is_own_ca};
+use crate::path::{CanonicalPath, PathError};
+
+/// Why a JSON text is not an input.
+#[derive(Debug, Error)]
+pub enum InputError {
+    /// A field that this direction or phase needs is missing.
+    #[error("field {0:?} is missing")]
+    Missing(&'static str),
+    /// A field that belongs to the other direction or another phase.
+    #[error("field {0:?} does not belong to this direction or phase")]
+    Unexpected(&'static str),
+    /// `dest_host` is not a host.
+    #[error("dest_host: {0}")]
+    Host(HostError),
+    /// `peer_dns` has something else than host names.
+    #[error("peer_dns: {0}")]
+    PeerDns(HostError),
+    /// `path` is not a path, or has a query.
+    #[error("path: {0}")]
+    Path(PathError),
+    /// `path` has a query, which no decision looks at.
+    #[error("path: a query is never matched, leave it out")]
+    Query,
+    /// `src_ip` is not an address.
+    #[error("src_ip is not an IP address")]
+    Address,
+    /// ICMP goes to addresses.
+    #[error("dest_host of an ICMP message is not an IP address")]
+    IcmpAddress,
+    /// `peer` is not a canonical SPIFFE ID.
+    #[error("peer: {0}")]
+    Peer(nova_proto::ids::InvalidId),
+    /// `dest_port` is 0.
+    #[error("dest_port is 0")]
+    Port,
+}
+
+/// What an input must have where it may have it; all other fields may be absent.
+const NEEDED: [&str; 8] = ["source", "dest_host", "dest_port", "target", "port", "src_ip", "method", "path"];
+
+impl TryFrom<Fields> for Input {
+    type Error = InputError;
+
+    fn try_from(fields: Fields) -> Result<Self, InputError> {
+        let Self(mut fields) = Self(fields).with_own_fields()?;
+        if fields.icmp.is_some() && fields.dest_host.as_ref().is_none_or(|host| host.address().is_none()) {
+            return Err(InputError::IcmpAddress);
+        }
+        if fields.dest_port == Some(0) {
+            return Err(InputError::Port);
+        }
+        if let Some(peer) = fields.peer.as_deref().filter(|peer| !peer.is_empty()) {
+            SpiffeId::new(peer).map_err(InputError::Peer)?;
+        }
+        let peer_dns = fields.peer_dns.iter().flat_map(|names| names.iter());
+        let peer_dns: Vec<Host> =
+            peer_dns.map(|name| Host::parse(name)).collect::<Result<_, _>>().map_err(InputError::PeerDns)?;
+        let src_ip: Option<IpAddr> =
+            fields.src_ip.as_deref().map(str::parse).transpose().map_err(|_| InputError::Address)?;
+        let path = fields.path.as_deref().map(checked_path).transpose()?;
+        fields.peer_dns = names(peer_dns.iter().map(Host::shared));
+        fields.src_ip = src_ip.map(|ip| ip.to_canonical().to_string().into());
+        fields.readings = path.as_ref().and_then(|path| path.readings().cloned());
+        fields.path = path.map(|path| path.path().into());
+        // As for the policy: to ask for nothing is not to ask.
+        fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
+        fields.can = names(fields.can.iter().flat_map(|can| can.iter().cloned()));
+        Ok(Self(fields))
+    }
+}
+
+impl Input {
+    /// Refuses fields of the other direction or another phase, and an input without one that it needs.
+    fn with_own_fields(self) -> Result<Self, InputError> {
+        let egress = self.direction() == Direction::Egress;
+        let request = self.phase() == Phase::Request;
+        let icmp = self.icmp().is_some();
+        // Names out of a certificate count under the external CA that verified it, so they never come without one.
+        let outside = !egress && self.peer_ca().is_some_and(|ca| !is_own_ca(ca));
+        let belongs = |name| match name {
+            "source" | "dest_host" => egress,
+            "dest_port" => egress && !icmp,
+            "icmp" => egress && !request,
+            "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
+            "peer_dns" | "peer_cn" => outside,
+            "jwt" => !egress && request,
+            // Method, path, and what else a request brings along.
+            _ => request,
+        };
+        let texts = Self::TEXTS.into_iter().zip(self.texts().map(|text| text.is_some()));
+        let others = [
+            ("dest_port", self.dest_port().is_some()),
+            ("peer_dns", self.0.peer_dns.is_some()),
+            ("jwt", self.token().is_some()),
+        ];
+        for (name, is_there) in texts.chain(others) {
+            match (is_there, belongs(name)) {
+                (false, true) if NEEDED.contains(&name) => return Err(InputError::Missing(name)),
+                (true, false) => return Err(InputError::Unexpected(name)),
+                _ => {}
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// The host of an input that is read back.
+pub(super) fn host<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Host>, D::Error> {
+    let text = Option::<Arc<str>>::deserialize(from)?;
+    text.map(|text| Host::parse(&text)).transpose().map_err(|error| D::Error::custom(InputError::Host(error)))
+}
+
+/// Nothing, whatever was written.
+pub(super) fn ignored<'de, D: Deserializer<'de>, T>(from: D) -> Result<Option<T>, D::Error> {
+    IgnoredAny::deserialize(from).map(|_| None)
+}
+
+/// A list in its one order; `None` when it is empty.
+pub(super) fn names(names: impl IntoIterator<Item = Arc<str>>) -> Option<Arc<[Arc<str>]>> {
+    let sorted: std::collections::BTreeSet<Arc<str>> = names.into_iter().collect();
+    (!sorted.is_empty()).then(|| sorted.into_iter().collect())
+}
+
+fn checked_path(text: &str) -> Result<CanonicalPath, InputError> {
+    if text == "*" {
+        return Ok(CanonicalPath::asterisk());
+    }
+    let literal = CanonicalPath::literal(text.as_bytes());
+    let path = literal.map_or_else(|| CanonicalPath::parse(text.as_bytes()), Ok).map_err(InputError::Path)?;
+    if path.path() != path.path_and_query() {
+        return Err(InputError::Query);
+    }
+    Ok(path)
+}

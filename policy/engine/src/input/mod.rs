@@ -1,0 +1,539 @@
+//! The input of a decision. Its JSON form is what `explain` and `replay` show and read; `recorded` is how audit lines hold it.
+
+mod check;
+mod recorded;
+mod token;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use nova_proto::ids::SpiffeId;
+use serde::{Deserialize, Serialize};
+
+pub use check::InputError;
+use recorded::KnownHash;
+pub use recorded::{InputHash, LineError, LineFields, Rest};
+pub use token::Token;
+
+use nova_model::host::Host;
+
+use crate::path::{CanonicalPath, Readings};
+
+/// `peer_ca` of a peer that our own trust bundle verified. No external CA may have this name.
+pub const OWN_CA: &str = "spiffe";
+
+/// Whether a CA of this name is our own: [`OWN_CA`], or none.
+pub(crate) fn is_own_ca(name: &str) -> bool {
+    name.is_empty() || name == OWN_CA
+}
+
+/// Which way the bytes go, seen from the workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    /// Out of the workload.
+    Egress,
+    /// Into the workload.
+    Ingress,
+}
+
+impl Direction {
+    /// The name in inputs, audit lines and metrics.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Egress => "egress",
+            Self::Ingress => "ingress",
+        }
+    }
+}
+
+/// What is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// May this pair talk at all?
+    Connect,
+    /// May bytes be copied that nobody looks at?
+    Opaque,
+    /// May this request pass?
+    Request,
+}
+
+/// Who stands at the other end of an ingress connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Peer {
+    /// Verified by the node's own trust bundle.
+    Own(SpiffeId),
+    /// Verified by an external CA of the policy.
+    External {
+        /// Name of the CA.
+        ca: Arc<str>,
+        /// Canonical SPIFFE ID out of its certificate.
+        id: SpiffeId,
+    },
+    /// Verified by an external CA of the policy, with all the names of its certificate.
+    Named {
+        /// Name of the CA.
+        ca: Arc<str>,
+        /// Canonical SPIFFE ID, if there is one.
+        id: Option<SpiffeId>,
+        /// DNS names. A name with a wildcard names nobody and is left out, as it is no [`Host`].
+        dns: Vec<Host>,
+        /// The common name, if the subject has exactly one.
+        cn: Option<Arc<str>>,
+    },
+    /// No client certificate: the port does not ask for one.
+    Anonymous,
+}
+
+/// Everything a decision depends on.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "Fields")]
+pub struct Input(Fields);
+
+/// The fields of an input; what was read back is none before it was checked. A new text is a field here and in [`Input::texts`].
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fields {
+    direction: Direction,
+    phase: Phase,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    port: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_ca: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_dns: Option<Arc<[Arc<str>]>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_cn: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_ip: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwt: Option<Arc<Token>>,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "check::host")]
+    dest_host: Option<Host>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    icmp: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    method: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    method_override: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<Arc<str>>,
+    /// They follow from the path: what is read back is not believed.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "check::ignored")]
+    readings: Option<Arc<Readings>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    upgrade: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    can: Option<Arc<[Arc<str>]>>,
+    #[serde(skip)]
+    hash: KnownHash,
+}
+
+impl Input {
+    /// May `source` talk to `host`:`port` at all?
+    #[must_use]
+    pub fn egress_connect(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
+        Self(Fields {
+            source: Some(source.into()),
+            dest_host: Some(host.clone()),
+            dest_port: Some(port),
+            ..Fields::empty(Direction::Egress, Phase::Connect)
+        })
+    }
+
+    /// May `source` exchange uninspected bytes with `host`:`port`?
+    #[must_use]
+    pub fn egress_opaque(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
+        Self::egress_connect(source, host, port).opaque()
+    }
+
+    /// May `source` send this request to `host`:`port`?
+    #[must_use]
+    pub fn egress_request(
+        source: impl Into<Arc<str>>,
+        host: &Host,
+        port: u16,
+        method: &str,
+        path: &CanonicalPath,
+    ) -> Self {
+        Self::egress_connect(source, host, port).request(method, path)
+    }
+
+    /// May `peer` talk to port `port` (by name) of `target` at all?
+    #[must_use]
+    pub fn ingress_connect(
+        target: impl Into<Arc<str>>,
+        port: impl Into<Arc<str>>,
+        peer: &Peer,
+        source_ip: IpAddr,
+    ) -> Self {
+        let (id, peer_ca) = match peer {
+            Peer::Own(id) => (Some(id), Some(OWN_CA.into())),
+            Peer::External { ca, id } => (Some(id), Some(Arc::clone(ca))),
+            Peer::Named { ca, id, .. } => (id.as_ref(), Some(Arc::clone(ca))),
+            Peer::Anonymous => (None, None),
+        };
+        let (peer_dns, peer_cn) = match peer {
+            Peer::Named { dns, cn, .. } => (check::names(dns.iter().map(Host::shared)), cn.clone()),
+            _ => (None, None),
+        };
+        Self(Fields {
+            target: Some(target.into()),
+            port: Some(port.into()),
+            peer: id.map(|id| id.as_str().into()),
+            peer_ca,
+            peer_dns,
+            peer_cn,
+            src_ip: Some(source_ip.to_canonical().to_string().into()),
+            ..Fields::empty(Direction::Ingress, Phase::Connect)
+        })
+    }
+
+    /// May `peer` exchange uninspected bytes with that port?
+    #[must_use]
+    pub fn ingress_opaque(
+        target: impl Into<Arc<str>>,
+        port: impl Into<Arc<str>>,
+        peer: &Peer,
+        source_ip: IpAddr,
+    ) -> Self {
+        Self::ingress_connect(target, port, peer, source_ip).opaque()
+    }
+
+    /// May `peer` send this request to that port?
+    #[must_use]
+    pub fn ingress_request(
+        target: impl Into<Arc<str>>,
+        port: impl Into<Arc<str>>,
+        peer: &Peer,
+        source_ip: IpAddr,
+        method: &str,
+        path: &CanonicalPath,
+    ) -> Self {
+        Self::ingress_connect(target, port, peer, source_ip).request(method, path)
+    }
+
+    /// May `source` send ICMP messages of this type to `address`? The one type there is: `echo`.
+    #[must_use]
+    pub fn egress_icmp(source: impl Into<Arc<str>>, address: IpAddr, kind: impl Into<Arc<str>>) -> Self {
+        Self(Fields {
+            source: Some(source.into()),
+            dest_host: Some(Host::from(address)),
+            icmp: Some(kind.into()),
+            ..Fields::empty(Direction::Egress, Phase::Opaque)
+        })
+    }
+
+    /// The same pair, asked for uninspected bytes.
+    #[must_use]
+    pub fn opaque(&self) -> Self {
+        Self(Fields { phase: Phase::Opaque, ..self.connect().0 })
+    }
+
+    /// The same pair, asked for one request. Shares the strings of the connection.
+    #[must_use]
+    pub fn request(&self, method: &str, path: &CanonicalPath) -> Self {
+        Self(Fields { phase: Phase::Request, ..self.connect().0 }).with_method(method).with_path(path)
+    }
+
+    /// The same pair, asked whether it may talk at all.
+    #[must_use]
+    pub fn connect(&self) -> Self {
+        let (method, method_override, path, readings) = (None, None, None, None);
+        Self(Fields {
+            phase: Phase::Connect,
+            method,
+            method_override,
+            path,
+            readings,
+            jwt: None,
+            upgrade: None,
+            ..self.0.clone()
+        })
+    }
+
+    /// The same request without what it brings along, asked by a supervisor that can do nothing special.
+    pub fn bare(&self) -> Self {
+        let Fields { phase, method, path, readings, .. } = self.0.clone();
+        Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
+    }
+
+    /// The same request with a verified token that it brings to a workload. Other inputs have none and stay as they are.
+    #[must_use]
+    pub fn with_token(self, token: Arc<Token>) -> Self {
+        if self.0.direction == Direction::Ingress && self.0.phase == Phase::Request {
+            return self.with(|fields| fields.jwt = Some(token));
+        }
+        self
+    }
+
+    /// The same request, which asks to change the protocol. Other inputs ask for none and stay as they are.
+    #[must_use]
+    pub fn with_upgrade(self, protocol: impl Into<Arc<str>>) -> Self {
+        let protocol = Some(protocol.into()).filter(|protocol| !protocol.is_empty());
+        if self.0.phase == Phase::Request { self.with(|fields| fields.upgrade = protocol) } else { self }
+    }
+
+    /// Adds the method that the server may execute instead of the request's own. Has no effect outside the request phase.
+    #[must_use]
+    pub fn with_method_override(self, method: Option<&str>) -> Self {
+        if self.0.phase == Phase::Request {
+            self.with(|fields| fields.method_override = method.map(Arc::from))
+        } else {
+            self
+        }
+    }
+
+    /// The same, asked by a supervisor that can do what some rules need. Without it, those rules grant nothing.
+    #[must_use]
+    pub fn with_abilities(self, can: impl IntoIterator<Item = Arc<str>>) -> Self {
+        self.with(|fields| fields.can = check::names(can))
+    }
+
+    pub(crate) fn with_method(self, method: &str) -> Self {
+        self.with(|fields| fields.method = Some(method.into()))
+    }
+
+    pub fn with_path(self, path: &CanonicalPath) -> Self {
+        self.with(|fields| {
+            fields.path = Some(path.path().into());
+            fields.readings = path.readings().cloned();
+        })
+    }
+
+    /// The same call of a workload from another address. Other inputs have none and stay as they are.
+    pub(crate) fn with_source(self, address: IpAddr) -> Self {
+        let text = address.to_canonical().to_string().into();
+        if self.0.direction == Direction::Ingress { self.with(|fields| fields.src_ip = Some(text)) } else { self }
+    }
+
+    /// The same call, with an identity that our own CA verified moved to this trust domain.
+    pub(crate) fn in_domain(self, trust_domain: &str) -> Self {
+        let own = self.peer().filter(|_| self.peer_ca().is_some_and(is_own_ca));
+        let path = own.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
+        match path.map(|(_, path)| Arc::<str>::from(format!("spiffe://{trust_domain}/{path}"))) {
+            Some(id) => self.with(|fields| fields.peer = Some(id)),
+            None => self,
+        }
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut Fields)) -> Self {
+        change(&mut self.0);
+        self.0.hash = KnownHash::default();
+        self
+    }
+
+    /// Which way the bytes go.
+    #[must_use]
+    pub fn direction(&self) -> Direction {
+        self.0.direction
+    }
+
+    /// What is asked.
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        self.0.phase
+    }
+
+    /// The workload whose policy decides: source of egress, target of ingress.
+    #[must_use]
+    pub fn workload(&self) -> &str {
+        let workload = match self.0.direction {
+            Direction::Egress => self.0.source.as_deref(),
+            Direction::Ingress => self.0.target.as_deref(),
+        };
+        workload.unwrap_or_default()
+    }
+
+    /// JSON names of the text fields, in the order of [`Input::texts`].
+    pub(crate) const TEXTS: [&'static str; 13] = [
+        "source",
+        "target",
+        "port",
+        "peer",
+        "peer_ca",
+        "peer_cn",
+        "src_ip",
+        "dest_host",
+        "icmp",
+        "method",
+        "method_override",
+        "path",
+        "upgrade",
+    ];
+
+    /// The text fields. `dest_port` is a number and has its own accessor; see also [`Input::structures`].
+    pub(crate) fn texts(&self) -> [Option<&Arc<str>>; 13] {
+        [
+            self.0.source.as_ref(),
+            self.0.target.as_ref(),
+            self.0.port.as_ref(),
+            self.0.peer.as_ref(),
+            self.0.peer_ca.as_ref(),
+            self.0.peer_cn.as_ref(),
+            self.0.src_ip.as_ref(),
+            self.0.dest_host.as_ref().map(Host::text),
+            self.0.icmp.as_ref(),
+            self.0.method.as_ref(),
+            self.0.method_override.as_ref(),
+            self.0.path.as_ref(),
+            self.0.upgrade.as_ref(),
+        ]
+    }
+
+    /// The fields that are neither text nor number, as JSON. Few inputs have any.
+    pub(crate) fn structures(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
+        let list = |list: &Arc<[Arc<str>]>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
+        let token = self.0.jwt.as_ref().map(|token| token.to_json());
+        // Texts and lists of them are always JSON.
+        let readings = self.0.readings.as_ref().map(|readings| serde_json::json!(readings));
+        let lists = [("peer_dns", &self.0.peer_dns), ("can", &self.0.can)]
+            .map(|(name, names)| (name, names.as_ref().map(list)));
+        lists
+            .into_iter()
+            .chain([("jwt", token), ("readings", readings)])
+            .filter_map(|(name, value)| Some((name, value?)))
+    }
+
+    /// Port name of an ingress input.
+    #[must_use]
+    pub fn port(&self) -> Option<&str> {
+        self.0.port.as_deref()
+    }
+
+    /// The peer's SPIFFE ID.
+    #[must_use]
+    pub fn peer(&self) -> Option<&str> {
+        self.0.peer.as_deref()
+    }
+
+    /// Name of the CA that verified the peer; [`OWN_CA`] for our own.
+    #[must_use]
+    pub fn peer_ca(&self) -> Option<&str> {
+        self.0.peer_ca.as_deref()
+    }
+
+    /// DNS names of the peer's certificate.
+    #[must_use]
+    pub fn peer_dns(&self) -> &[Arc<str>] {
+        self.0.peer_dns.as_deref().unwrap_or_default()
+    }
+
+    /// Common name of the peer's certificate.
+    #[must_use]
+    pub fn peer_cn(&self) -> Option<&str> {
+        self.0.peer_cn.as_deref()
+    }
+
+    /// The verified token of a request.
+    #[must_use]
+    pub fn token(&self) -> Option<&Token> {
+        self.0.jwt.as_deref()
+    }
+
+    /// Type of an ICMP message.
+    #[must_use]
+    pub fn icmp(&self) -> Option<&str> {
+        self.0.icmp.as_deref()
+    }
+
+    /// The protocol a request asks to change to.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<&str> {
+        self.0.upgrade.as_deref()
+    }
+
+    /// What the supervisor can do beyond the ordinary.
+    #[must_use]
+    pub fn can(&self) -> &[Arc<str>] {
+        self.0.can.as_deref().unwrap_or_default()
+    }
+
+    /// Source address of an ingress input.
+    #[must_use]
+    pub fn src_ip(&self) -> Option<&str> {
+        self.0.src_ip.as_deref()
+    }
+
+    /// Destination host of an egress input.
+    #[must_use]
+    pub fn dest_host(&self) -> Option<&str> {
+        self.0.dest_host.as_ref().map(Host::as_str)
+    }
+
+    /// The same, parsed.
+    #[must_use]
+    pub fn host(&self) -> Option<&Host> {
+        self.0.dest_host.as_ref()
+    }
+
+    /// Destination port of an egress input.
+    #[must_use]
+    pub fn dest_port(&self) -> Option<u16> {
+        self.0.dest_port
+    }
+
+    /// Method of a request.
+    #[must_use]
+    pub fn method(&self) -> Option<&str> {
+        self.0.method.as_deref()
+    }
+
+    /// Returns the method that a header or query parameter asks the server to execute instead.
+    #[must_use]
+    pub fn method_override(&self) -> Option<&str> {
+        self.0.method_override.as_deref()
+    }
+
+    /// Canonical path of a request.
+    #[must_use]
+    pub fn path(&self) -> Option<&str> {
+        self.0.path.as_deref()
+    }
+
+    /// What else servers read in the path.
+    pub fn other_readings(&self) -> impl Iterator<Item = &str> {
+        self.0.readings.iter().flat_map(|readings| readings.values()).flatten().map(String::as_str)
+    }
+}
+
+impl Fields {
+    fn empty(direction: Direction, phase: Phase) -> Self {
+        Self {
+            direction,
+            phase,
+            source: None,
+            target: None,
+            port: None,
+            peer: None,
+            peer_ca: None,
+            peer_dns: None,
+            peer_cn: None,
+            src_ip: None,
+            jwt: None,
+            dest_host: None,
+            dest_port: None,
+            icmp: None,
+            method: None,
+            method_override: None,
+            path: None,
+            readings: None,
+            upgrade: None,
+            can: None,
+            hash: KnownHash::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

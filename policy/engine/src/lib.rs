@@ -1,0 +1,48 @@
+//! Evaluates authorization requests against a signed policy bundle and explains the decisions.
+//!
+//! ```text
+//! bundle --verify--> VerifiedBundle --Policy::load--> Policy
+//!                                                       |
+//!                   Input --Evaluator::decide--> Decision
+//! ```
+//!
+//! This crate does no I/O, reads no clock and does not log. Callers pass the time in.
+
+pub mod condition;
+pub mod data;
+pub mod decision;
+pub mod engine;
+pub mod explain;
+pub mod input;
+mod modules;
+pub mod never;
+pub mod path;
+pub mod query;
+pub mod reference;
+pub mod risk;
+mod suggest;
+
+use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
+
+pub use self::engine::{Evaluator, LoadError, Policy};
+
+/// The static Rego of every bundle.
+pub const REGO: &str = include_str!("../../rego/authz.rego");
+/// The same Rego, compiled by OPA: `cargo xtask policy-wasm`.
+pub const WASM: &[u8] = include_bytes!("../../rego/policy.wasm");
+
+/// Verifies a bundle's signature, scope, validity period and contents, and parses its Rego modules.
+///
+/// # Errors
+/// Returns the first check that failed.
+pub fn verify(bundle: &[u8], options: &VerifyOptions<'_>) -> Result<VerifiedBundle, BundleError> {
+    nova_bundle::verify_with(bundle, options, modules::check)
+}
+
+/// Reads a bundle without checking its signature. Only for offline tools; never use the result to authorize traffic.
+///
+/// # Errors
+/// Fails if the archive or its contents are malformed.
+pub fn dangerous_unverified(bundle: &[u8]) -> Result<VerifiedBundle, BundleError> {
+    nova_bundle::dangerous_unverified_with(bundle, modules::check)
+}

@@ -1,0 +1,77 @@
+//! An approval: a detached signature over the hash of a profile and the role in which somebody approves it.
+
+use nova_bundle::detached::Detached;
+use nova_bundle::{SigningKey, VerifyKeys, detached};
+use serde::{Deserialize, Serialize};
+
+use super::Profile;
+use super::change::Role;
+use super::error::ProfileError;
+
+/// Set apart from every other thing that such a key may sign.
+const TYPE: &str = "nova-profile-approval+jws";
+/// What to call it in messages.
+const WHAT: &str = "approval";
+
+/// The file that `approve` writes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Approval {
+    /// In which role.
+    pub role: Role,
+    /// Detached JWS: `<header>..<signature>`.
+    pub jws: String,
+}
+
+/// What is signed; the order of members is part of the format.
+#[derive(Serialize)]
+struct Signed<'a> {
+    profile: &'a str,
+    role: Role,
+}
+
+/// Approves a profile.
+///
+/// # Errors
+/// When the key cannot sign approvals.
+pub fn approve(profile: &Profile, role: Role, key: &SigningKey, key_id: &str) -> Result<Approval, ProfileError> {
+    let jws = detached::sign(TYPE, &payload(profile, role), key, key_id);
+    Ok(Approval { role, jws: jws.map_err(|error| ProfileError::Signature(WHAT, error))? })
+}
+
+impl Approval {
+    /// Verifies the approval with the keys that may approve in its role.
+    pub(super) fn check(&self, profile: &Profile, approvers: &VerifyKeys) -> Result<Approver<'_>, ProfileError> {
+        let signature = Detached::read(TYPE, &self.jws, approvers);
+        let signature = signature.map_err(|error| ProfileError::Signature(WHAT, error))?;
+        let payload = payload(profile, self.role);
+        if !signature.is_over(&payload) {
+            return Err(ProfileError::OtherProfile(WHAT, signature.key_id));
+        }
+        Ok(Approver { role: self.role, signature, payload })
+    }
+}
+
+/// The signer of a verified approval.
+pub(super) struct Approver<'a> {
+    pub(super) role: Role,
+    signature: Detached<'a>,
+    payload: Vec<u8>,
+}
+
+impl Approver<'_> {
+    pub(super) fn key_id(&self) -> &str {
+        &self.signature.key_id
+    }
+
+    /// Returns whether both have the same key id or the same key. A public key has several encodings, so this tries the other's key on
+    /// the signature instead of comparing bytes.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.key_id() == other.key_id() || self.signature.verifies_with_key_of(&other.signature, &self.payload)
+    }
+}
+
+fn payload(profile: &Profile, role: Role) -> Vec<u8> {
+    // Two plain texts always have a JSON form.
+    serde_json::to_vec(&Signed { profile: &profile.sha256(), role }).unwrap_or_default()
+}

@@ -1,0 +1,205 @@
+//! Profiles of others as they are written: every member that changes what is allowed, and no other.
+
+use nova_bundle::canonical::Json as Strict;
+use nova_daemon::report::Report;
+use nova_model::yaml;
+use nova_model::yaml::{Node, Value};
+use serde::Deserialize;
+use serde_json::Value as Json;
+
+use crate::arch::Arch;
+use crate::error::ProfileError;
+use crate::seccomp::{Condition, Operator, REGISTERS};
+
+/// What Docker calls our architectures.
+const DOCKER_ARCHES: [&str; 2] = ["amd64", "arm64"];
+/// What a call fails with where a rule does not say it.
+const EPERM: u64 = 1;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ForeignSeccomp {
+    pub(super) default_action: String,
+    #[serde(default)]
+    pub(super) default_errno_ret: Option<u64>,
+    #[serde(default)]
+    pub(super) architectures: Vec<String>,
+    /// Docker's default only.
+    #[serde(default)]
+    pub(super) arch_map: Vec<ArchRow>,
+    #[serde(default)]
+    pub(super) syscalls: Vec<ForeignRule>,
+    /// The operator's only.
+    #[serde(default)]
+    pub(super) base_profile_name: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ArchRow {
+    pub(super) architecture: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ForeignRule {
+    #[serde(default)]
+    names: Vec<String>,
+    /// Of old Docker profiles.
+    #[serde(default)]
+    name: String,
+    pub(super) action: String,
+    #[serde(default, rename = "errnoRet")]
+    errno_ret: Option<u64>,
+    #[serde(default)]
+    args: Option<Vec<ForeignCondition>>,
+    #[serde(default)]
+    includes: Option<Where>,
+    #[serde(default)]
+    excludes: Option<Where>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ForeignCondition {
+    index: u8,
+    value: Json,
+    #[serde(default)]
+    value_two: Json,
+    op: Operator,
+}
+
+/// Where a rule of Docker's default counts.
+#[derive(Deserialize, Default)]
+struct Where {
+    #[serde(default)]
+    arches: Vec<String>,
+    #[serde(default)]
+    caps: Vec<String>,
+}
+
+/// What an action comes to.
+#[derive(PartialEq, Eq)]
+pub(super) enum Effect {
+    Allow,
+    Refuse,
+}
+
+/// `None`: something in between, which a profile has no place for.
+pub(super) fn effect(action: &str) -> Option<Effect> {
+    match action {
+        "SCMP_ACT_ALLOW" => Some(Effect::Allow),
+        "SCMP_ACT_ERRNO" | "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" | "SCMP_ACT_KILL_PROCESS" | "SCMP_ACT_TRAP" => {
+            Some(Effect::Refuse)
+        }
+        _ => None,
+    }
+}
+
+/// As the specification writes an architecture.
+pub(super) fn name(arch: Arch) -> String {
+    match arch {
+        Arch::X86_64 => "SCMP_ARCH_X86_64".to_owned(),
+        Arch::Aarch64 => "SCMP_ARCH_AARCH64".to_owned(),
+    }
+}
+
+impl ForeignRule {
+    /// Whether it counts on our architectures for a container without capabilities.
+    pub(super) fn is_for_us(&self) -> bool {
+        let none = Where::default();
+        let (includes, excludes) = (self.includes.as_ref().unwrap_or(&none), self.excludes.as_ref().unwrap_or(&none));
+        let is_ours = |arch: &String| DOCKER_ARCHES.contains(&arch.as_str());
+        includes.caps.is_empty()
+            && (includes.arches.is_empty() || includes.arches.iter().any(is_ours))
+            && !excludes.arches.iter().any(is_ours)
+    }
+
+    /// Whether this is what it does.
+    pub(super) fn does(&self, action: &str, errno: Option<u64>) -> bool {
+        self.action == action && self.errno_ret.unwrap_or(EPERM) == errno.unwrap_or(EPERM)
+    }
+
+    pub(super) fn all_names(&self) -> Vec<String> {
+        let single = Some(&self.name).filter(|name| !name.is_empty());
+        self.names.iter().chain(single).cloned().collect()
+    }
+
+    /// Its conditions hold together, unless two are about one register: runtimes then take each for itself.
+    pub(super) fn ways(&self) -> Vec<Vec<Condition>> {
+        let args: Vec<Condition> = self.args.iter().flatten().map(ForeignCondition::read).collect();
+        let is_twice = |one: &Condition| args.iter().filter(|other| other.index == one.index).count() > 1;
+        if args.iter().any(is_twice) { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] }
+    }
+
+    /// Whether the conditions of both may hold for the same registers.
+    pub(super) fn can_hold_with(&self, other: &Self) -> bool {
+        let theirs = other.ways();
+        self.ways().iter().any(|one| theirs.iter().any(|two| can_hold_together(one, two)))
+    }
+}
+
+impl ForeignCondition {
+    fn read(&self) -> Condition {
+        Condition { index: self.index, value: number(&self.value), value_two: number(&self.value_two), op: self.op }
+    }
+}
+
+/// That they cannot is seen where one asks for a value that the other refuses.
+fn can_hold_together(one: &[Condition], two: &[Condition]) -> bool {
+    let refuses = |one: &Condition, two: &Condition| {
+        one.index == two.index && two.op == Operator::Equal && !one.holds(&[two.value; REGISTERS])
+    };
+    !one.iter().any(|one| two.iter().any(|two| refuses(one, two) || refuses(two, one)))
+}
+
+/// The operator writes numbers with a sign.
+fn number(value: &Json) -> u64 {
+    value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned)).unwrap_or_default()
+}
+
+/// Finds the seccomp part of a file, in the document with this `metadata.name` if one is given.
+pub(super) fn read(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
+    let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
+        Strict::parse(text.as_bytes())?;
+        vec![serde_json::from_str(text).map_err(|error| ProfileError::Form(error.to_string()))?]
+    } else {
+        let mut report = Report::default();
+        let documents = yaml::parse_all(file, text, &mut report);
+        report.into_result()?;
+        documents.iter().flatten().map(plain).collect()
+    };
+    if documents.len() > 1 {
+        documents.retain(|document| seccomp_part(document).get("defaultAction").is_some());
+    }
+    let mut chosen = documents.iter().filter(|document| name.is_none() || name_of(document) == name);
+    let (Some(document), None) = (chosen.next(), chosen.next()) else {
+        let names: Vec<&str> = documents.iter().filter_map(name_of).collect();
+        let problem = format!("expected one seccomp profile in {file}, which has {names:?}");
+        return Err(ProfileError::Mismatch(format!("{problem}: choose one with --name")));
+    };
+    let found = seccomp_part(document);
+    ForeignSeccomp::deserialize(found).map_err(|error| {
+        ProfileError::Form(format!("{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"))
+    })
+}
+
+fn seccomp_part(document: &Json) -> &Json {
+    ["/linux/seccomp", "/spec"].iter().find_map(|place| document.pointer(place)).unwrap_or(document)
+}
+
+fn name_of(document: &Json) -> Option<&str> {
+    document.pointer("/metadata/name")?.as_str()
+}
+
+/// YAML as JSON: what is not quoted and reads like a number, a truth value or nothing is that.
+fn plain(node: &Node) -> Json {
+    match &node.value {
+        Value::List(items) => items.iter().map(plain).collect(),
+        Value::Map(members) => members.iter().map(|(name, _, node)| (name.clone(), plain(node))).collect(),
+        Value::Scalar { .. } if node.is_null() => Json::Null,
+        Value::Scalar { text, plain: true } => {
+            let value = serde_json::from_str(text).ok().filter(|value: &Json| value.is_number() || value.is_boolean());
+            value.unwrap_or_else(|| text.as_str().into())
+        }
+        Value::Scalar { text, .. } => text.as_str().into(),
+    }
+}

@@ -1,0 +1,47 @@
+//! A node in trouble: calls in both directions while its parts are killed, cut off, filled up and changed at random. Afterwards callers,
+//! audit logs and upstreams must agree, and nothing may be left.
+//!
+//! `NOVA_CHAOS_SECONDS` sets the duration of the long run, and `NOVA_CHAOS_SEED` replays its sequence of faults.
+
+use anyhow::{Context, bail, ensure};
+use nova_e2e::chaos::Report;
+
+use crate::scenario::{check_all, lab};
+
+/// Problems of one sort that are printed.
+const SHOWN: usize = 10;
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn fixed_seed() -> anyhow::Result<()> {
+    run("20", Some("1"))
+}
+
+#[test]
+#[ignore = "long: takes minutes"]
+fn random_seed() -> anyhow::Result<()> {
+    let (seconds, seed) = (std::env::var("NOVA_CHAOS_SECONDS"), std::env::var("NOVA_CHAOS_SEED"));
+    run(seconds.as_deref().unwrap_or("180"), seed.as_deref().ok())
+}
+
+fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
+    let output = lab("chaos").args(["--seconds", seconds]).args(seed.map(|seed| format!("--seed={seed}"))).output()?;
+    ensure!(output.status.success(), "the run ended with {}", output.status);
+    let Report { seed, requests, answered, kills, outcomes, records, agreement, rest } =
+        serde_json::from_slice(&output.stdout).context("the run printed no report")?;
+    println!("seed {seed}: {requests} requests, {answered} responses, {kills} kills");
+    check_all([
+        ("every request has an outcome", none_of(&outcomes, seed)),
+        ("every connection has exactly one audit record", none_of(&records, seed)),
+        ("upstreams and audit logs agree", none_of(&agreement, seed)),
+        ("no resource leaks", none_of(&rest, seed)),
+    ])
+}
+
+fn none_of(problems: &[String], seed: u64) -> anyhow::Result<()> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let shown: Vec<&str> = problems.iter().take(SHOWN).map(String::as_str).collect();
+    bail!("{} problems; NOVA_CHAOS_SEED={seed} repeats the run\n{}", problems.len(), shown.join("\n"))
+}

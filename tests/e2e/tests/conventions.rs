@@ -1,0 +1,59 @@
+//! Checks that keep the test suite itself trustworthy.
+
+use std::fs;
+
+use crate::source::{document, root, rust_files};
+
+#[test]
+fn invariants_link_to_existing_tests() {
+    let text = document("docs/invariants.md");
+    let invariants: Vec<&str> = text.split("\n### ").skip(1).collect();
+    assert!(invariants.len() > 50, "found only {} invariants", invariants.len());
+    for invariant in invariants {
+        let links: Vec<&str> = invariant.lines().filter(|line| line.starts_with("- ")).collect();
+        assert!(!links.is_empty(), "no test for {invariant}");
+        for link in links {
+            let parts = link.strip_prefix("- [`").and_then(|link| link.strip_suffix(')')?.split_once("`](../"));
+            let (test, file) = parts.unwrap_or_else(|| panic!("malformed link: {link}"));
+            let source = fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{link}: {error}"));
+            let (before, _) = source.split_once(&format!("fn {test}(")).unwrap_or_else(|| panic!("stale link: {link}"));
+            let attributes = before.rsplit("\n\n").next().unwrap_or_default();
+            assert!(attributes.contains("#[test]") || attributes.contains("#[tokio::test"), "not a test: {link}");
+        }
+    }
+}
+
+/// With `autotests = false`, cargo silently leaves out a file that `tests/main.rs` does not declare.
+#[test]
+fn every_test_file_is_compiled() {
+    let files = rust_files();
+    for (main, declarations) in files.iter().filter(|(path, _)| path.ends_with("/tests/main.rs")) {
+        for path in files.keys() {
+            let Some(relative) = path.strip_prefix(main.trim_end_matches("main.rs")) else { continue };
+            let module = relative.trim_end_matches(".rs").trim_end_matches("/mod");
+            let is_declared = declarations.contains(&format!("\nmod {module};"));
+            assert!(module == "main" || module.contains('/') || is_declared, "add `mod {module};` to {main}");
+        }
+    }
+}
+
+#[test]
+fn tests_do_not_run_cargo() {
+    // The last one runs cargo as a proxy client on a package of its own, and compiles nothing.
+    let allowed = ["xtask/", "tests/e2e/tests/mutations/", "supervisor/tests/node/egress_clients/tools.rs"];
+    forbid(&[r#"("CARGO")"#, r#"("cargo")"#], &allowed, "use the binaries of the current build");
+}
+
+#[test]
+fn tests_do_not_skip_at_run_time() {
+    forbid(&["SKIPPED", r#"("CI")"#, "ignorable_test"], &[], r#"use #[ignore = "GROUP: needs ..."]"#);
+}
+
+fn forbid(tokens: &[&str], allowed: &[&str], remedy: &str) {
+    for (path, text) in rust_files() {
+        let is_allowed = path == file!() || allowed.iter().any(|prefix| path.starts_with(prefix));
+        for token in tokens {
+            assert!(is_allowed || !text.contains(token), "{path} contains {token}; {remedy}");
+        }
+    }
+}

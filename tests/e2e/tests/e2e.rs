@@ -1,0 +1,136 @@
+//! The scenario of the demo as tests: the same rows over process guests and over microVMs, and what an interrupted run
+//! leaves behind.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nova_e2e::demo::Report;
+use nova_e2e::lab::stage::GuestKind;
+use nova_e2e::lab::wait_for;
+
+use crate::scenario::{check_all, lab};
+
+/// Rows of the scenario.
+const ROWS: usize = 18;
+
+#[test]
+#[ignore = "e2e: needs user namespaces and curl"]
+fn process_guests() -> anyhow::Result<()> {
+    demo(GuestKind::Process, &[])
+}
+
+#[test]
+#[ignore = "system: needs SPIRE"]
+fn process_guests_with_spire() -> anyhow::Result<()> {
+    demo(GuestKind::Process, &["--spire"])
+}
+
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn microvm_guests() -> anyhow::Result<()> {
+    demo(GuestKind::Microvm, &[])
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigint() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGINT)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigterm() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGTERM)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sighup() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGHUP)
+}
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn cleans_up_after_sigkill() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Process, Signal::SIGKILL)
+}
+
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
+    ends_clean(GuestKind::Microvm, Signal::SIGKILL)
+}
+
+fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
+    let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
+    let report: Report = serde_json::from_slice(&output.stdout).context("the demo printed no report")?;
+    ensure!(report.rows.len() == ROWS, "{} rows instead of {ROWS}", report.rows.len());
+    check_all(report.rows.iter().map(|row| {
+        let result = if row.ok { Ok(()) } else { Err(anyhow!("expected: {}\n  got: {}", row.expected, row.got)) };
+        (format!("row {}", row.id), result)
+    }))?;
+    ensure!(report.ok && output.status.success(), "the demo ended with {}", output.status);
+    Ok(())
+}
+
+/// Interrupts a demo while its guests run, and looks for what it made: processes, mounts, folders.
+fn ends_clean(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
+    let mut demo = lab("demo")
+        .args(["--guest", guest.name(), "--rows", "12"])
+        .stderr(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
+    let mut stderr = BufReader::new(demo.stderr.take().context("stderr")?);
+    let run = until_guests_serve(&mut stderr)?;
+    let before = processes_of(&run)?;
+    if before < 10 {
+        bail!("only {before} processes name {run}: this test looks for the wrong thing");
+    }
+    kill(Pid::from_raw(i32::try_from(demo.id())?), signal)?;
+    let status = demo.wait()?;
+    if signal != Signal::SIGKILL && status.code() != Some(128 + signal as i32) {
+        bail!("a demo that was interrupted ends with {status}");
+    }
+    wait_for("all processes are gone", Duration::from_secs(60), || match processes_of(&run)? {
+        0 => Ok(()),
+        left => bail!("{left} processes are left"),
+    })?;
+    if std::fs::read_to_string("/proc/self/mounts")?.contains(&run) {
+        bail!("a mount is left");
+    }
+    if signal == Signal::SIGKILL {
+        // Nobody is left to remove the folder; that it is empty is the mount's doing.
+        return std::fs::remove_dir(&run).with_context(|| format!("{run} is not an empty folder"));
+    }
+    if std::fs::exists(&run)? { bail!("{run} is left") } else { Ok(()) }
+}
+
+/// Forwards the demo's progress until its guests serve, and returns the run directory.
+fn until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> {
+    let mut run = None;
+    for line in stderr.lines() {
+        let line = line?;
+        eprintln!("{line}");
+        if let Some(directory) = line.strip_prefix("run folder ") {
+            run = Some(directory.to_owned());
+        }
+        if line.contains("until their workloads serve ... done") {
+            return run.context("the demo did not print its run directory");
+        }
+    }
+    bail!("the demo exited before its guests served; see its output above")
+}
+
+/// How many processes were started for the run: its folder is in their environment.
+fn processes_of(run: &str) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for entry in std::fs::read_dir("/proc")?.flatten() {
+        let environ = std::fs::read(entry.path().join("environ")).unwrap_or_default();
+        count += usize::from(environ.windows(run.len()).any(|window| window == run.as_bytes()));
+    }
+    Ok(count)
+}

@@ -1,0 +1,67 @@
+//! The machine: an emulated one, so that it is the same everywhere. It has no device but a serial port.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use nova_e2e::lab::stage::Stage;
+use nova_e2e::node_vm::PERMISSION;
+
+/// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
+const DEADLINE: Duration = Duration::from_secs(2700);
+const POLL: Duration = Duration::from_millis(100);
+
+/// Boots it, waits until it ends, and returns what stood on its console.
+pub(crate) fn run(stage: &Stage, initrd: &Path, serial: &Path) -> anyhow::Result<String> {
+    let start = Instant::now();
+    let mut qemu = Qemu::start(stage, initrd, serial)?;
+    let ended = loop {
+        match qemu.0.try_wait()? {
+            Some(_) => break true,
+            None if start.elapsed() > DEADLINE => break false,
+            None => std::thread::sleep(POLL),
+        }
+    };
+    let text = fs::read(serial).unwrap_or_default();
+    let console = String::from_utf8_lossy(&text).replace('\r', "");
+    println!("the machine ran for {:.0} s", start.elapsed().as_secs_f64());
+    if ended { Ok(console) } else { bail!("it did not end within {DEADLINE:?}; its console:\n{console}") }
+}
+
+/// A running QEMU. Dropping it kills it, and so does our own end.
+struct Qemu(Child);
+
+impl Qemu {
+    fn start(stage: &Stage, initrd: &Path, serial: &Path) -> anyhow::Result<Self> {
+        // A busy host is too late for the kernel's check of its timer, which then panics.
+        let line = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {PERMISSION}");
+        let child = Command::new("setpriv")
+            .args(["--pdeathsig", "KILL"])
+            .arg(stage.qemu.as_deref().context("no QEMU")?)
+            .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"])
+            .args(["-accel", "tcg", "-cpu", "max", "-machine", "q35", "-smp", "1", "-m", "3072"])
+            // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a
+            // real-time clock, a slow host makes the nested guests many times slower, and they miss the
+            // supervisor's deadlines.
+            .args(["-icount", "shift=0,sleep=off"])
+            .args(["-append", &line, "-serial"])
+            .arg(format!("file:{}", serial.display()))
+            .arg("-kernel")
+            .arg(stage.kernel.as_deref().context("no kernel")?)
+            .arg("-initrd")
+            .arg(initrd)
+            .stdin(Stdio::null())
+            .spawn();
+        child.map(Self).context("setpriv and QEMU")
+    }
+}
+
+impl Drop for Qemu {
+    fn drop(&mut self) {
+        // Both fail only when it has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,95 @@
+//! `nova-admission` as the webhook of the real API server.
+
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use nova_e2e::kubernetes::{Node, PATIENCE};
+use nova_e2e::lab::files::write_secret;
+use nova_e2e::lab::pki::Ca;
+use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::wait_for;
+use nova_proto::uds::{ANNOTATION, MANAGED, MAX_FILE};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{GROUP, app};
+
+/// What this is called among the cases.
+pub(crate) const CASE: &str = "the webhook refuses on the real API server what no node would deliver";
+/// Where it listens on the node.
+const ADDRESS: &str = "localhost:8443";
+const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/nova-admission";
+/// Nothing is kept, but everybody is asked.
+const PODS: &str = "/api/v1/namespaces/default/pods?dryRun=All";
+const POLICIES: &str = "/apis/config.aether.io/v1/namespaces/default/endpointpolicies?dryRun=All";
+
+pub(crate) fn refuses(node: &Node, stage: &Stage) -> anyhow::Result<()> {
+    let _files = serve(node, stage)?;
+    let pod = |managed: &str, socket: &str, group| {
+        let annotations = json!({ANNOTATION: socket});
+        json!({"metadata": {"name": "asked", "labels": {MANAGED: managed}, "annotations": annotations}, "spec": app(node, group)})
+    };
+    // Until the API server knows where the webhook is, everything is accepted, and also when it answers late.
+    wait_for("refusals", PATIENCE, || {
+        refused(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
+        refused(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
+        refused(node, POLICIES, &policy("Service", &"f".repeat(MAX_FILE + 1)), &format!("may have {MAX_FILE}"))
+    })?;
+    // This one is refused by the resource's own schema.
+    refused(node, POLICIES, &policy("Pod", "app.sock"), "Unsupported value")?;
+    for (collection, object) in [
+        (PODS, pod("true", "uds/app.sock", Some(GROUP))),
+        (PODS, pod("false", "other/app.sock", None)),
+        (POLICIES, policy("Service", "app.sock")),
+    ] {
+        node.call("POST", collection, Some(&object)).context("this should be accepted")?;
+    }
+    takes_example(node)
+}
+
+/// Starts it with a certificate of its own, and tells the API server where it is. The files are needed for as long as it runs.
+fn serve(node: &Node, stage: &Stage) -> anyhow::Result<TempDir> {
+    let (ca, files) = (Ca::new("webhook CA", None)?, tempfile::tempdir()?);
+    let file = files.path().join("certificate.pem");
+    write_secret(&file, &ca.leaf(None, Some("localhost"))?)?;
+    let [program, file] = [stage.host("nova-admission"), file].map(|path| path.display().to_string());
+    node.start_program(
+        "admission",
+        [&program, "serve", "--listen", "127.0.0.1:8443", "--certificate", &file, "--key", &file],
+    )?;
+    let mut configuration = node.call("GET", CONFIGURATION, None)?;
+    for webhook in configuration["webhooks"].as_array_mut().into_iter().flatten() {
+        let path = webhook["clientConfig"]["service"]["path"].as_str().context("a path in the manifest")?;
+        let url = format!("https://{ADDRESS}{path}");
+        webhook["clientConfig"] = json!({"url": url, "caBundle": STANDARD.encode(ca.certificate())});
+    }
+    node.call("PUT", CONFIGURATION, Some(&configuration))?;
+    Ok(files)
+}
+
+fn policy(kind: &str, file: &str) -> Value {
+    json!({
+        "apiVersion": "config.aether.io/v1", "kind": "EndpointPolicy", "metadata": {"name": "asked"},
+        "spec": {"targetRef": {"kind": kind, "name": "app"}, "udsSocket": format!("uds/{file}")},
+    })
+}
+
+fn refused(node: &Node, collection: &str, object: &Value, words: &str) -> anyhow::Result<()> {
+    match node.call("POST", collection, Some(object)) {
+        Ok(_) => bail!("accepted, and not refused with {words:?}"),
+        Err(error) => {
+            let text = format!("{error:#}");
+            ensure!(text.replace("\\\"", "\"").contains(words), "refused, but not with {words:?}: {text}");
+            Ok(())
+        }
+    }
+}
+
+/// What the documentation shows must be right. Its namespace gets its account from a controller.
+fn takes_example(node: &Node) -> anyhow::Result<()> {
+    node.call("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes/example.yaml");
+    wait_for("the example is accepted", PATIENCE, || node.drafts(&example).map(drop))
+}

@@ -1,0 +1,45 @@
+//! Runs the upgrade guide under load. No request that was sent may be lost and no stream cut.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use nova_e2e::lab::stage::Stage;
+use nova_e2e::upgrade::Report;
+
+use crate::scenario::lab;
+
+#[test]
+#[ignore = "system: needs user namespaces and curl"]
+fn from_current_build() -> anyhow::Result<()> {
+    upgrade(None, 1_000)
+}
+
+/// Starts from the current build until there is a release.
+#[test]
+#[ignore = "long: takes minutes"]
+fn from_latest_release() -> anyhow::Result<()> {
+    upgrade(Stage::from_env()?.previous.as_deref(), 20_000)
+}
+
+/// Upgrades to the current build, and then repeatedly to itself until `requests` have been served.
+fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("upgrade/upgrade.sh");
+    let mut command = lab("upgrade");
+    command.args(["--requests", &requests.to_string(), "--script"]).arg(script);
+    if let Some(from) = from {
+        command.arg("--from").arg(from);
+    }
+    let output = command.output()?;
+    ensure!(output.status.success(), "the upgrade ended with {}", output.status);
+    let report: Report = serde_json::from_slice(&output.stdout).context("the upgrade printed no report")?;
+    println!("{report:?}");
+    ensure!(report.from_current.requests.answered >= requests, "too few requests");
+    for phase in [report.from_previous, report.from_current] {
+        // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its listener
+        // closes, even with tcp_migrate_req. `parts::accept` bounds that rate.
+        let is_kernel_race =
+            matches!(&phase.requests.examples[..], [only] if only.starts_with("connecting: Connection reset"));
+        ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");
+    }
+    Ok(())
+}

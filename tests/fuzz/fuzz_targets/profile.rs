@@ -1,0 +1,20 @@
+//! Any text as a profile, ours, signed or another tool's: nothing is trusted without a key, what is read reads the same again, and no
+//! filter of it is more than the kernel takes.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use nova_bundle::VerifyKeys;
+use nova_profile::{Arch, Profile, import, verify};
+use nova_proto::syscalls::FILTER_MAX;
+
+fuzz_target!(|text: &str| {
+    assert!(verify(text.as_bytes(), &VerifyKeys::default()).is_err());
+    let _ = import("foreign", text, None);
+    if let Ok(profile) = Profile::parse(text.as_bytes()) {
+        let again = Profile::parse(profile.to_json().as_bytes()).expect("its own text");
+        assert_eq!((&again, again.sha256()), (&profile, profile.sha256()));
+        for arch in Arch::ALL {
+            assert!(profile.plan(arch).filters.iter().all(|filter| filter.len() <= FILTER_MAX * 8));
+        }
+    }
+});

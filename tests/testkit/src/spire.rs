@@ -1,0 +1,228 @@
+//! A real SPIRE server, with an agent where one is wanted, in a folder of their own. They end with this value, and with the thread
+//! that started them.
+
+use std::fs::{self, OpenOptions};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, Usage, identify};
+use rustls::ClientConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::config_with;
+use crate::places::spire_files;
+use crate::programs::{Running, installed, server};
+
+/// Two programs of a hundred megabytes start, make a database and attest.
+const START: Duration = Duration::from_secs(60);
+/// What the agent's node is called in entries.
+const NODE: &str = "/node";
+/// Who may ask for the SVIDs of others: tests/e2e/spire/agent.conf says so.
+const DELEGATE: &str = "/nova/supervisor";
+
+pub struct Spire {
+    pub trust_domain: String,
+    dir: TempDir,
+    /// Of its own, so that two servers never want the same port.
+    address: String,
+    server: Option<Running>,
+    agent: Option<Running>,
+}
+
+impl Spire {
+    /// A server and an agent that know the supervisor, and nobody else. Panics if SPIRE is not installed.
+    pub fn start(trust_domain: &str) -> Self {
+        let mut spire = Self::server(trust_domain);
+        fs::write(spire.file("bundle.pem"), spire.bundle()).expect("written");
+        spire.start_agent();
+        let selector = format!("unix:uid:{}", nix::unistd::geteuid());
+        spire.register("create", "delegate", (DELEGATE, &selector), 3600, &[]);
+        spire
+    }
+
+    /// A server alone: another trust domain.
+    pub fn server(trust_domain: &str) -> Self {
+        let address = format!("{}.1", crate::free_net());
+        let dir = tempfile::tempdir().expect("a folder");
+        let trust_domain = trust_domain.to_owned();
+        let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
+        for folder in ["server", "agent", "minted"] {
+            fs::create_dir(spire.file(folder)).expect("made");
+        }
+        spire.start_server();
+        spire
+    }
+
+    /// The section `[identity]` of a supervisor.
+    pub fn identity(&self) -> String {
+        let (domain, socket) = (&self.trust_domain, self.file("private/admin.sock"));
+        let uid = nix::unistd::geteuid();
+        format!(
+            "source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\nagent_uid = {uid}\n",
+            socket.display()
+        )
+    }
+
+    /// Starts the server, also again on what the last one left.
+    pub fn start_server(&mut self) {
+        self.server = Some(self.run("spire-server", &[]));
+        self.wait("the server", |spire| spire.try_ask(&["healthcheck"]).is_ok());
+    }
+
+    /// Kills the server.
+    pub fn stop_server(&mut self) {
+        self.server = None;
+    }
+
+    /// Starts the agent. Only the first one needs a token: the next ones are the same agent.
+    pub fn start_agent(&mut self) {
+        let is_known = self.file("agent/agent-data.json").exists();
+        let token = if is_known { Vec::new() } else { vec!["-joinToken".to_owned(), self.token()] };
+        self.agent = Some(self.run("spire-agent", &token));
+        self.wait("the agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
+    }
+
+    /// Kills the agent.
+    pub fn kill_agent(&mut self) {
+        self.agent = None;
+    }
+
+    /// The entry of a workload of the plan, for SVIDs of `ttl` seconds.
+    pub fn workload(&self, workload: &str, pod: &str, ttl: u32) {
+        self.register("create", workload, (&format!("/t/t/w/{workload}"), &format!("nova:pod_uid:{pod}")), ttl, &[]);
+    }
+
+    pub fn delete(&self, entry: &str) {
+        self.ask(&["entry", "delete", "-entryID", entry]);
+    }
+
+    /// Makes the CAs of another trust domain known, and lets the entry of a workload name it: an agent asks for no other domains.
+    pub fn federate(&self, other: &Self, workload: &str, pod: &str, ttl: u32) {
+        let file = self.file("federated.pem");
+        fs::write(&file, other.bundle()).expect("written");
+        let id = other.id("");
+        self.ask(&["bundle", "set", "-id", &id, "-path", &file.display().to_string()]);
+        let who = (format!("/t/t/w/{workload}"), format!("nova:pod_uid:{pod}"));
+        self.register("update", workload, (&who.0, &who.1), ttl, &["-federatesWith", &id]);
+    }
+
+    /// Forgets another trust domain, also in entries that name it.
+    pub fn withdraw(&self, other: &Self) {
+        self.ask(&["bundle", "delete", "-id", &other.id(""), "-mode", "dissociate"]);
+    }
+
+    /// The CAs of the trust domain, as PEM.
+    pub fn bundle(&self) -> String {
+        self.ask(&["bundle", "show"])
+    }
+
+    /// A caller with an SVID that outlives the test.
+    pub fn caller(&self, path: &str) -> Arc<ClientConfig> {
+        let dir = self.file("minted");
+        self.ask(&["x509", "mint", "-spiffeID", &self.id(path), "-ttl", "1h", "-write", &dir.display().to_string()]);
+        let chain = CertificateDer::pem_file_iter(dir.join("svid.pem")).expect("PEM").map(|der| der.expect("PEM"));
+        config_with(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key"))
+    }
+
+    /// A JWT-SVID of a workload for `audience`.
+    pub fn token_of(&self, path: &str, audience: &str) -> String {
+        self.ask(&["jwt", "mint", "-spiffeID", &self.id(path), "-audience", audience]).trim().to_owned()
+    }
+
+    /// What a server's certificate is checked with.
+    pub fn trust(&self) -> TrustBundles {
+        let roots = RootSet::from_pem("SPIRE's bundle", self.bundle().as_bytes()).expect("CAs");
+        TrustBundles::new(TrustDomain::new(&self.trust_domain).expect("a trust domain"), Arc::new(roots))
+    }
+
+    /// Makes or changes the entry `name`: who has a selector gets SVIDs for a path.
+    fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, more: &[&str]) {
+        let (parent, id, ttl) = (self.id(NODE), self.id(path), ttl.to_string());
+        let entry = ["entry", verb, "-entryID", name, "-parentID", &parent, "-spiffeID", &id];
+        self.ask(&[&entry[..], &["-selector", selector, "-x509SVIDTTL", &ttl], more].concat());
+    }
+
+    fn token(&self) -> String {
+        let answer = self.ask(&["token", "generate", "-spiffeID", &self.id(NODE), "-output", "json"]);
+        let answer: Value = serde_json::from_str(&answer).expect("JSON");
+        answer["value"].as_str().expect("a token").to_owned()
+    }
+
+    fn id(&self, path: &str) -> String {
+        format!("spiffe://{}{path}", self.trust_domain)
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// One command to the server, and its answer.
+    fn ask(&self, arguments: &[&str]) -> String {
+        self.try_ask(arguments).unwrap_or_else(|error| panic!("spire-server {arguments:?}: {error}"))
+    }
+
+    fn try_ask(&self, arguments: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(installed("spire-server"));
+        let output =
+            command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().expect("it is there");
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        if output.status.success() {
+            Ok(text(&output.stdout))
+        } else {
+            Err(text(&output.stderr) + &text(&output.stdout))
+        }
+    }
+
+    /// Starts a program on its configuration in tests/e2e/spire.
+    fn run(&self, program: &str, arguments: &[String]) -> Running {
+        let config = spire_files().join(program.replace("spire-", "")).with_extension("conf");
+        let log = OpenOptions::new().create(true).append(true).open(self.log(program)).expect("a file");
+        let mut command = server(&installed(program));
+        command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());
+        command.env("ADDRESS", &self.address).env("TRUST_DOMAIN", &self.trust_domain);
+        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor")).stderr(log);
+        Running(command.spawn().expect("setpriv of util-linux starts it"))
+    }
+
+    fn log(&self, program: &str) -> PathBuf {
+        self.file(program).with_extension("log")
+    }
+
+    fn wait(&self, what: &str, is_there: impl Fn(&Self) -> bool) {
+        let deadline = Instant::now() + START;
+        while !is_there(self) {
+            assert!(Instant::now() < deadline, "{what} of SPIRE does not come up:\n{}", self.last_words());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// The end of both logs.
+    fn last_words(&self) -> String {
+        let tail = |program| {
+            let text = fs::read_to_string(self.log(program)).unwrap_or_default();
+            let lines: Vec<_> = text.lines().collect();
+            format!("--- {program}\n{}\n", lines[lines.len().saturating_sub(40)..].join("\n"))
+        };
+        ["spire-server", "spire-agent"].map(tail).concat()
+    }
+}
+
+impl Drop for Spire {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.last_words());
+        }
+    }
+}
+
+/// The SPIFFE ID of a server that presents `certificate`, if `trust` vouches for it.
+pub fn server_of(trust: &TrustBundles, certificate: &CertificateDer<'_>) -> Result<String, String> {
+    let peer = identify(certificate, &[], trust, Usage::Server, UnixTime::now()).map_err(|error| error.to_string())?;
+    Ok(peer.label())
+}
