@@ -10,7 +10,7 @@ const LINK: u32 = 0o120_000;
 const CHARACTER_DEVICE: u32 = 0o020_000;
 const TRAILER: &str = "TRAILER!!!";
 /// Archives are padded to this many bytes, as cpio does; anything that is a multiple of four serves the kernel.
-const BLOCK: usize = 512;
+const BLOCK_SIZE: usize = 512;
 
 /// An archive in the making. Paths have no leading slash; folders above an entry are made on their own; entries come out
 /// in order of their paths with no time stamps, so the same content is the same bytes.
@@ -28,7 +28,7 @@ struct Entry {
 
 impl Archive {
     /// Adds a folder.
-    pub fn folder(&mut self, path: &str, mode: u32) {
+    pub fn dir(&mut self, path: &str, mode: u32) {
         self.add(path, Entry { mode: DIRECTORY | mode, device: (0, 0), data: Vec::new() });
     }
 
@@ -59,18 +59,18 @@ impl Archive {
     /// When `out` fails, or when an entry is larger than the format allows (4 GiB).
     pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
         let mut written = 0;
-        for (number, (path, entry)) in self.entries.iter().enumerate() {
-            written += write_entry(out, number + 1, path, entry)?;
+        for (index, (path, entry)) in self.entries.iter().enumerate() {
+            written += write_entry(out, index + 1, path, entry)?;
         }
         let trailer = Entry { mode: 0, device: (0, 0), data: Vec::new() };
         written += write_entry(out, 0, TRAILER, &trailer)?;
-        pad(out, written, BLOCK).map(|_| ())
+        pad(out, written, BLOCK_SIZE).map(|_| ())
     }
 
     fn add(&mut self, path: &str, entry: Entry) {
-        for (at, _) in path.match_indices('/') {
-            let above = path.get(..at).unwrap_or_default();
-            self.entries.entry(above.to_owned()).or_insert_with(|| Entry {
+        for (slash, _) in path.match_indices('/') {
+            let parent = path.get(..slash).unwrap_or_default();
+            self.entries.entry(parent.to_owned()).or_insert_with(|| Entry {
                 mode: DIRECTORY | 0o755,
                 device: (0, 0),
                 data: Vec::new(),
@@ -90,23 +90,23 @@ fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) ->
     let (major, minor) = entry.device;
     // ino mode uid gid nlink mtime filesize devmajor devminor rdevmajor rdevminor namesize check
     let fields = [inode, entry.mode, 0, 0, links, 0, size, 0, 0, major, minor, name_size, 0];
-    let mut head = String::from("070701");
+    let mut header = String::from("070701");
     for field in fields {
-        head.push_str(&format!("{field:08x}"));
+        header.push_str(&format!("{field:08x}"));
     }
-    head.push_str(path);
-    head.push('\0');
-    out.write_all(head.as_bytes())?;
-    let mut written = head.len() + pad(out, head.len(), 4)?;
+    header.push_str(path);
+    header.push('\0');
+    out.write_all(header.as_bytes())?;
+    let mut written = header.len() + pad(out, header.len(), 4)?;
     out.write_all(&entry.data)?;
     written += entry.data.len();
     Ok(written + pad(out, entry.data.len(), 4)?)
 }
 
-fn pad(out: &mut impl Write, written: usize, to: usize) -> io::Result<usize> {
-    let missing = written.next_multiple_of(to) - written;
-    out.write_all(&vec![0; missing])?;
-    Ok(missing)
+fn pad(out: &mut impl Write, written: usize, alignment: usize) -> io::Result<usize> {
+    let padding = written.next_multiple_of(alignment) - written;
+    out.write_all(&vec![0; padding])?;
+    Ok(padding)
 }
 
 #[cfg(test)]
@@ -118,7 +118,7 @@ mod tests {
     fn archive() -> Vec<u8> {
         let mut archive = Archive::default();
         archive.file("nova/deep/guest.json", 0o600, *b"{}\n");
-        archive.folder("tmp", 0o1777);
+        archive.dir("tmp", 0o1777);
         archive.link("bin/sh", "busybox");
         archive.character_device("dev/console", 0o600, 5, 1);
         let mut bytes = Vec::new();
@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_is_a_multiple_of_four_and_always_the_same_bytes() {
+    fn output_is_padded_and_reproducible() {
         let bytes = archive();
-        assert_eq!(bytes.len() % BLOCK, 0);
+        assert_eq!(bytes.len() % BLOCK_SIZE, 0);
         assert_eq!(bytes, archive());
     }
 
     #[test]
     #[ignore = "interop: needs busybox"]
-    fn busybox_lists_what_was_written_with_the_folders_above_it() {
+    fn busybox_lists_entries_and_parents() {
         let mut child = Command::new("busybox")
             .args(["cpio", "-tv"])
             .stdin(Stdio::piped())
@@ -147,10 +147,10 @@ mod tests {
         let output = child.wait_with_output().expect("busybox ends");
         let listing = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{listing}");
-        for wanted in
+        for expected in
             ["-rw-------", "nova/deep/guest.json", "drwxrwxrwt", "bin/sh -> busybox", "crw-------", "nova/deep"]
         {
-            assert!(listing.contains(wanted), "{wanted} is missing in\n{listing}");
+            assert!(listing.contains(expected), "{expected} is missing in\n{listing}");
         }
     }
 }

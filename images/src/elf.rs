@@ -23,11 +23,11 @@ fn has_interpreter(file: &[u8]) -> Option<bool> {
         return None;
     }
     let table = usize::try_from(u64::from_le_bytes(file.get(32..40)?.try_into().ok()?)).ok()?;
-    let entry = usize::from(u16::from_le_bytes(file.get(54..56)?.try_into().ok()?));
+    let entry_size = usize::from(u16::from_le_bytes(file.get(54..56)?.try_into().ok()?));
     let count = usize::from(u16::from_le_bytes(file.get(56..58)?.try_into().ok()?));
-    for number in 0..count {
-        let at = table.checked_add(number.checked_mul(entry)?)?;
-        let kind = u32::from_le_bytes(file.get(at..at.checked_add(4)?)?.try_into().ok()?);
+    for index in 0..count {
+        let offset = table.checked_add(index.checked_mul(entry_size)?)?;
+        let kind = u32::from_le_bytes(file.get(offset..offset.checked_add(4)?)?.try_into().ok()?);
         if kind == PT_INTERP {
             return Some(true);
         }
@@ -40,14 +40,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_program_is_dynamic_and_so_is_what_is_no_program() {
+    fn treats_unparsable_files_as_dynamic() {
         assert!(is_dynamic(&std::fs::read("/proc/self/exe").expect("our own program")));
         assert!(is_dynamic(b"#!/bin/sh"));
         assert!(is_dynamic(b"\x7fELF\x02\x01"));
     }
 
     #[test]
-    fn libraries_come_with_the_loader_and_without_the_vdso() {
+    fn lists_loader_but_not_vdso() {
         let ldd = "\tlinux-vdso.so.1 (0x7f)\n\tlibz.so.1 => /lib/x86_64-linux-gnu/libz.so.1 (0x7f)\n\t/lib64/ld-linux-x86-64.so.2 (0x7f)\n";
         assert_eq!(libraries(ldd), ["/lib/x86_64-linux-gnu/libz.so.1", "/lib64/ld-linux-x86-64.so.2"]);
     }

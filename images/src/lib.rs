@@ -21,7 +21,7 @@ use std::process::Command;
 pub use modules::Machine;
 
 /// Folder of the modules in the guest.
-const MODULES: &str = "nova/modules";
+const MODULE_DIR: &str = "nova/modules";
 /// Programs of ours that go to `/nova`, when they are in the folder of guest binaries; the first two must be.
 const PROGRAMS: [&str; 4] = ["nova-init", "nova-relay", "nova-shim", "nova-lab"];
 
@@ -38,13 +38,13 @@ pub enum ImageError {
     },
     /// The kernel's folder has no such module.
     #[error(
-        "no module {name} under {folder}: install the modules of the guest kernel, or name their folder with --modules"
+        "no module {name} under {dir}: install the modules of the guest kernel, or name their folder with --modules"
     )]
     NoModule {
         /// Module name.
         name: String,
         /// Folder that was searched.
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// A tool failed.
     #[error("{0} failed: is it installed?")]
@@ -97,7 +97,7 @@ impl ImageSpec {
     /// When something that the image needs is missing.
     pub fn build(&self, file: &Path) -> Result<BaseImage, ImageError> {
         let mut archive = cpio::Archive::default();
-        skeleton(&mut archive);
+        add_skeleton(&mut archive);
         self.add_programs(&mut archive)?;
         self.add_busybox(&mut archive)?;
         if let Some(curl) = &self.curl {
@@ -112,21 +112,21 @@ impl ImageSpec {
         }
         let loaded = self.add_modules(&mut archive)?;
         let mut out = create(file, 0o644)?;
-        archive.write(&mut out).and_then(|()| out.flush()).map_err(failed(file))?;
+        archive.write(&mut out).and_then(|()| out.flush()).map_err(io_error(file))?;
         Ok(BaseImage { file: file.to_path_buf(), modules: loaded })
     }
 
     fn add_programs(&self, archive: &mut cpio::Archive) -> Result<(), ImageError> {
-        for (number, program) in PROGRAMS.iter().enumerate() {
+        for (index, program) in PROGRAMS.iter().enumerate() {
             let path = self.bin_dir.join(program);
             if !path.exists() {
-                if number < 2 {
+                if index < 2 {
                     return Err(ImageError::Missing { path, remedy: "build the guest programs, see --guest-bin-dir" });
                 }
                 continue;
             }
-            let place = if *program == "nova-init" { "init".to_owned() } else { format!("nova/{program}") };
-            add_program(archive, &path, &place)?;
+            let dest = if *program == "nova-init" { "init".to_owned() } else { format!("nova/{program}") };
+            add_program(archive, &path, &dest)?;
         }
         Ok(())
     }
@@ -146,8 +146,8 @@ impl ImageSpec {
 
     fn add_modules(&self, archive: &mut cpio::Archive) -> Result<Vec<String>, ImageError> {
         let extra: Vec<&str> = self.extra_modules.iter().map(String::as_str).collect();
-        add_modules(archive, &self.modules, &extra, MODULES)?;
-        add_modules(archive, &self.modules, self.machine.modules(), MODULES)
+        add_modules(archive, &self.modules, &extra, MODULE_DIR)?;
+        add_modules(archive, &self.modules, self.machine.modules(), MODULE_DIR)
     }
 }
 
@@ -156,23 +156,23 @@ impl BaseImage {
     ///
     /// # Errors
     /// When a file cannot be read or written.
-    pub fn with_pod_segment(&self, guest_json: &[u8], file: &Path) -> Result<(), ImageError> {
+    pub fn write_with_pod_segment(&self, guest_json: &[u8], file: &Path) -> Result<(), ImageError> {
         let _ = fs::remove_file(file);
         let mut out = create(file, 0o600)?;
-        let mut base = fs::File::open(&self.file).map_err(failed(&self.file))?;
-        io::copy(&mut base, &mut out).map_err(failed(file))?;
+        let mut base = fs::File::open(&self.file).map_err(io_error(&self.file))?;
+        io::copy(&mut base, &mut out).map_err(io_error(file))?;
         let mut segment = cpio::Archive::default();
         segment.file("nova/guest.json", 0o600, guest_json);
-        segment.write(&mut out).and_then(|()| out.flush()).map_err(failed(file))
+        segment.write(&mut out).and_then(|()| out.flush()).map_err(io_error(file))
     }
 }
 
-fn skeleton(archive: &mut cpio::Archive) {
-    for folder in ["dev", "proc", "sys", "run", "etc", "bin", "sbin", "usr/bin", "var", "nova"] {
-        archive.folder(folder, 0o755);
+fn add_skeleton(archive: &mut cpio::Archive) {
+    for dir in ["dev", "proc", "sys", "run", "etc", "bin", "sbin", "usr/bin", "var", "nova"] {
+        archive.dir(dir, 0o755);
     }
-    archive.folder("tmp", 0o1777);
-    archive.folder("root", 0o700);
+    archive.dir("tmp", 0o1777);
+    archive.dir("root", 0o700);
     archive.character_device("dev/console", 0o600, 5, 1);
     archive.character_device("dev/null", 0o666, 1, 3);
     let passwd = format!(
@@ -189,10 +189,10 @@ fn skeleton(archive: &mut cpio::Archive) {
 ///
 /// # Errors
 /// When one of them cannot be read.
-pub fn add_program(archive: &mut cpio::Archive, program: &Path, place: &str) -> Result<(), ImageError> {
+pub fn add_program(archive: &mut cpio::Archive, program: &Path, dest: &str) -> Result<(), ImageError> {
     let data = read_stripped(program)?;
     let is_dynamic = elf::is_dynamic(&data);
-    archive.file(place, 0o755, data);
+    archive.file(dest, 0o755, data);
     if is_dynamic { add_libraries(archive, program) } else { Ok(()) }
 }
 
@@ -203,15 +203,15 @@ pub fn add_program(archive: &mut cpio::Archive, program: &Path, place: &str) -> 
 /// When the kernel has no such module, or it cannot be read.
 pub fn add_modules(
     archive: &mut cpio::Archive,
-    folder: &Path,
+    dir: &Path,
     names: &[&str],
-    place: &str,
+    dest: &str,
 ) -> Result<Vec<String>, ImageError> {
-    let folder = modules::Folder::open(folder)?;
+    let dir = modules::ModuleDir::open(dir)?;
     let mut added = Vec::new();
     for name in names {
-        if let Some(data) = folder.read(name)? {
-            let file = format!("{place}/{name}.ko");
+        if let Some(data) = dir.read(name)? {
+            let file = format!("{dest}/{name}.ko");
             archive.file(&file, 0o644, data);
             added.push(format!("/{file}"));
         }
@@ -220,18 +220,18 @@ pub fn add_modules(
 }
 
 /// Adds any file. Only a program or a library has libraries of its own.
-fn add_file(archive: &mut cpio::Archive, file: &Path, place: &str) -> Result<(), ImageError> {
+fn add_file(archive: &mut cpio::Archive, file: &Path, dest: &str) -> Result<(), ImageError> {
     let data = read(file)?;
-    let has_libraries = data.starts_with(b"\x7fELF");
-    archive.file(place, 0o755, data);
-    if has_libraries { add_libraries(archive, file) } else { Ok(()) }
+    let is_elf = data.starts_with(b"\x7fELF");
+    archive.file(dest, 0o755, data);
+    if is_elf { add_libraries(archive, file) } else { Ok(()) }
 }
 
 fn add_libraries(archive: &mut cpio::Archive, program: &Path) -> Result<(), ImageError> {
     for library in elf::libraries(&run(Command::new("ldd").arg(program))?) {
-        let inside = library.trim_start_matches('/').to_owned();
-        if !archive.contains(&inside) {
-            archive.file(&inside, 0o755, read(Path::new(&library))?);
+        let guest_path = library.trim_start_matches('/').to_owned();
+        if !archive.contains(&guest_path) {
+            archive.file(&guest_path, 0o755, read(Path::new(&library))?);
         }
     }
     Ok(())
@@ -248,21 +248,21 @@ fn run(command: &mut Command) -> Result<String, ImageError> {
 /// Symbols and debug information are most of a program, and the image is in the guest's memory twice while it unpacks.
 /// Without `strip` the program goes in as it is.
 fn read_stripped(path: &Path) -> Result<Vec<u8>, ImageError> {
-    let small = tempfile::NamedTempFile::new().map_err(failed(path))?;
-    let stripped = run(Command::new("strip").arg("-o").arg(small.path()).arg(path));
-    read(if stripped.is_ok() { small.path() } else { path })
+    let temp_file = tempfile::NamedTempFile::new().map_err(io_error(path))?;
+    let stripped = run(Command::new("strip").arg("-o").arg(temp_file.path()).arg(path));
+    read(if stripped.is_ok() { temp_file.path() } else { path })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, ImageError> {
-    fs::read(path).map_err(failed(path))
+    fs::read(path).map_err(io_error(path))
 }
 
 fn create(path: &Path, mode: u32) -> Result<io::BufWriter<fs::File>, ImageError> {
     let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path);
-    file.map(io::BufWriter::new).map_err(failed(path))
+    file.map(io::BufWriter::new).map_err(io_error(path))
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> ImageError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ImageError {
     let path = path.to_path_buf();
     move |source| ImageError::Io { path, source }
 }
@@ -276,13 +276,13 @@ pub const APP_UID: u32 = 64002;
 mod tests {
     use super::*;
 
-    fn spec(folder: &Path) -> ImageSpec {
+    fn spec(dir: &Path) -> ImageSpec {
         ImageSpec {
-            bin_dir: folder.join("bin"),
-            busybox: folder.join("busybox"),
+            bin_dir: dir.join("bin"),
+            busybox: dir.join("busybox"),
             curl: None,
             ping: None,
-            modules: folder.join("modules"),
+            modules: dir.join("modules"),
             machine: Machine::Microvm,
             extra_modules: Vec::new(),
             extra_files: Vec::new(),
@@ -290,15 +290,15 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_guest_program_is_named_with_its_remedy() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let spec = spec(folder.path());
-        let error = spec.build(&folder.path().join("out")).expect_err("nothing is there");
+    fn reports_missing_guest_program() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let spec = spec(dir.path());
+        let error = spec.build(&dir.path().join("out")).expect_err("nothing is there");
         assert!(error.to_string().contains("nova-init is missing: build"), "{error}");
     }
 
     #[test]
-    fn a_program_comes_with_the_libraries_that_it_needs() {
+    fn adds_program_with_libraries() {
         let mut archive = cpio::Archive::default();
         // `ldd` is a program of its own: /proc/self would be that.
         let program = std::env::current_exe().expect("a path");
@@ -309,10 +309,10 @@ mod tests {
     }
 
     #[test]
-    fn any_file_can_be_added_and_a_library_brings_those_that_it_needs() {
+    fn adds_extra_files_with_libraries() {
         let mut archive = cpio::Archive::default();
-        let folder = tempfile::tempdir().expect("a folder");
-        let text = folder.path().join("text");
+        let dir = tempfile::tempdir().expect("a folder");
+        let text = dir.path().join("text");
         fs::write(&text, "no program").expect("written");
         add_file(&mut archive, &text, "etc/text").expect("added");
         let program = std::env::current_exe().expect("a path");
@@ -323,13 +323,13 @@ mod tests {
     }
 
     #[test]
-    fn the_pods_segment_follows_the_base_and_only_its_owner_reads_it() {
+    fn appends_private_pod_segment() {
         use std::os::unix::fs::MetadataExt;
-        let folder = tempfile::tempdir().expect("a folder");
-        let base = BaseImage { file: folder.path().join("base"), modules: Vec::new() };
+        let dir = tempfile::tempdir().expect("a folder");
+        let base = BaseImage { file: dir.path().join("base"), modules: Vec::new() };
         fs::write(&base.file, [0; 512]).expect("a base");
-        let file = folder.path().join("pod");
-        base.with_pod_segment(b"{}", &file).expect("written");
+        let file = dir.path().join("pod");
+        base.write_with_pod_segment(b"{}", &file).expect("written");
         let bytes = fs::read(&file).expect("read");
         assert_eq!(bytes.get(512..518), Some(&b"070701"[..]));
         assert_eq!(fs::metadata(&file).expect("there").mode() & 0o777, 0o600);

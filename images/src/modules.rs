@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{ImageError, failed, read};
+use super::{ImageError, io_error, read};
 
 /// Machine type of the VMM, which decides the bus that the vsock device sits on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -41,13 +41,13 @@ impl Machine {
 }
 
 /// A `/lib/modules/<version>` folder.
-pub(super) struct Folder {
+pub(super) struct ModuleDir {
     root: PathBuf,
     files: BTreeMap<String, PathBuf>,
     builtin: String,
 }
 
-impl Folder {
+impl ModuleDir {
     pub(super) fn open(root: &Path) -> Result<Self, ImageError> {
         let mut files = BTreeMap::new();
         let kernel = root.join("kernel");
@@ -57,7 +57,7 @@ impl Folder {
                 remedy: "install the guest kernel's package, see --modules",
             });
         }
-        find(&kernel, &mut files)?;
+        collect_modules(&kernel, &mut files)?;
         let builtin = fs::read_to_string(root.join("modules.builtin")).unwrap_or_default();
         Ok(Self { root: root.to_path_buf(), files, builtin })
     }
@@ -69,30 +69,30 @@ impl Folder {
             if self.builtin.lines().any(|line| line.ends_with(&suffix)) {
                 return Ok(None);
             }
-            return Err(ImageError::NoModule { name: name.to_owned(), folder: self.root.clone() });
+            return Err(ImageError::NoModule { name: name.to_owned(), dir: self.root.clone() });
         };
-        match path.extension().and_then(|end| end.to_str()) {
+        match path.extension().and_then(|extension| extension.to_str()) {
             Some("ko") => read(path).map(Some),
-            Some("xz") => unpack(path, "xz").map(Some),
-            Some("zst") => unpack(path, "zstd").map(Some),
-            _ => unpack(path, "gzip").map(Some),
+            Some("xz") => decompress(path, "xz").map(Some),
+            Some("zst") => decompress(path, "zstd").map(Some),
+            _ => decompress(path, "gzip").map(Some),
         }
     }
 }
 
-fn unpack(path: &Path, tool: &str) -> Result<Vec<u8>, ImageError> {
+fn decompress(path: &Path, tool: &str) -> Result<Vec<u8>, ImageError> {
     match Command::new(tool).arg("-dc").arg(path).output() {
         Ok(output) if output.status.success() => Ok(output.stdout),
         _ => Err(ImageError::Tool(format!("{tool} -dc {}", path.display()))),
     }
 }
 
-fn find(folder: &Path, files: &mut BTreeMap<String, PathBuf>) -> Result<(), ImageError> {
-    for entry in fs::read_dir(folder).map_err(failed(folder))? {
-        let entry = entry.map_err(failed(folder))?;
+fn collect_modules(dir: &Path, files: &mut BTreeMap<String, PathBuf>) -> Result<(), ImageError> {
+    for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+        let entry = entry.map_err(io_error(dir))?;
         let path = entry.path();
-        if entry.file_type().map_err(failed(&path))?.is_dir() {
-            find(&path, files)?;
+        if entry.file_type().map_err(io_error(&path))?.is_dir() {
+            collect_modules(&path, files)?;
         } else if let Some((name, _)) = entry.file_name().to_string_lossy().split_once(".ko") {
             files.insert(name.replace('-', "_"), path);
         }
@@ -105,14 +105,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_that_is_missing_is_named_and_one_that_is_built_in_is_not_missed() {
+    fn distinguishes_missing_from_builtin() {
         let root = tempfile::tempdir().expect("a folder");
         fs::create_dir_all(root.path().join("kernel/net")).expect("a folder");
         fs::write(root.path().join("kernel/net/vsock.ko"), "module").expect("a module");
         fs::write(root.path().join("modules.builtin"), "kernel/drivers/virtio/virtio.ko\n").expect("a list");
-        let folder = Folder::open(root.path()).expect("opens");
-        assert!(matches!(folder.read("virtio_mmio"), Err(ImageError::NoModule { .. })));
-        assert_eq!(folder.read("virtio").expect("built in"), None);
-        assert_eq!(folder.read("vsock").expect("there").as_deref(), Some(&b"module"[..]));
+        let dir = ModuleDir::open(root.path()).expect("opens");
+        assert!(matches!(dir.read("virtio_mmio"), Err(ImageError::NoModule { .. })));
+        assert_eq!(dir.read("virtio").expect("built in"), None);
+        assert_eq!(dir.read("vsock").expect("there").as_deref(), Some(&b"module"[..]));
     }
 }

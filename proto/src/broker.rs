@@ -16,15 +16,15 @@ use crate::uds::SocketFile;
 /// Version of the messages.
 const VERSION: u8 = 1;
 /// Longest question, in bytes.
-pub const MAX_QUESTION: usize = 512;
+pub const MAX_REQUEST_LEN: usize = 512;
 /// Length of an answer, in bytes.
-pub const ANSWER_LEN: usize = 2;
+pub const RESPONSE_LEN: usize = 2;
 
 /// A question. Who asks is the socket's peer, and nothing in here.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Question {
+pub struct BrokerRequest {
     /// What is wanted.
-    pub what: What,
+    pub operation: BrokerOperation,
     /// Whose folder it is in.
     pub pod: PodUid,
     /// The socket.
@@ -33,7 +33,7 @@ pub struct Question {
 
 /// What is wanted of the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum BrokerOperation {
     /// A connection to a socket of the app.
     Dial,
     /// The listener of a socket on which the app calls out. All that ask get the same one.
@@ -42,11 +42,11 @@ pub enum What {
 
 /// Why there is no descriptor. Label of a metric and detail of an audit line, so the set is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Refusal {
+pub enum BrokerError {
     /// There is no such socket, or nobody listens on it: as with a port on which nobody listens yet.
     Absent,
     /// A link stands there. It is not followed.
-    Link,
+    Symlink,
     /// Something else than a socket for streams stands there.
     NotASocket,
     /// The socket's mode keeps us out.
@@ -54,29 +54,29 @@ pub enum Refusal {
     /// The app does not accept: its queue is full.
     Overloaded,
     /// The folder is not one that the carrier made.
-    NotOurs,
+    UnmanagedDir,
     /// The question was malformed, or this user may not ask.
     Forbidden,
     /// The broker failed.
     Failed,
     /// The app has filled the folder: no socket can be made in it.
-    FolderFull,
+    DirFull,
 }
 
 /// Bytes that are no message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is no message of the broker's protocol")]
-pub struct Malformed;
+pub struct MalformedMessageError;
 
-impl Question {
+impl BrokerRequest {
     /// The question as one message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let what = match self.what {
-            What::Dial => 1,
-            What::Listen => 2,
+        let operation = match self.operation {
+            BrokerOperation::Dial => 1,
+            BrokerOperation::Listen => 2,
         };
-        let mut bytes = vec![VERSION, what];
+        let mut bytes = vec![VERSION, operation];
         bytes.extend_from_slice(self.pod.as_str().as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(self.file.as_str().as_bytes());
@@ -87,33 +87,33 @@ impl Question {
     ///
     /// # Errors
     /// When it is none, or names something that is no pod or no clean name.
-    pub fn decode(message: &[u8]) -> Result<Self, Malformed> {
-        let [VERSION, what, rest @ ..] = message else { return Err(Malformed) };
-        let what = match what {
-            1 => What::Dial,
-            2 => What::Listen,
-            _ => return Err(Malformed),
+    pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
+        let [VERSION, operation, rest @ ..] = message else { return Err(MalformedMessageError) };
+        let operation = match operation {
+            1 => BrokerOperation::Dial,
+            2 => BrokerOperation::Listen,
+            _ => return Err(MalformedMessageError),
         };
-        let end = rest.iter().position(|byte| *byte == 0).filter(|_| message.len() <= MAX_QUESTION).ok_or(Malformed)?;
-        let text = |bytes| std::str::from_utf8(bytes).map_err(|_| Malformed);
-        let pod = PodUid::new(text(&rest[..end])?).map_err(|_| Malformed)?;
-        let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| Malformed)?;
-        Ok(Self { what, pod, file })
+        let end = rest.iter().position(|byte| *byte == 0).filter(|_| message.len() <= MAX_REQUEST_LEN).ok_or(MalformedMessageError)?;
+        let text = |bytes| std::str::from_utf8(bytes).map_err(|_| MalformedMessageError);
+        let pod = PodUid::new(text(&rest[..end])?).map_err(|_| MalformedMessageError)?;
+        let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| MalformedMessageError)?;
+        Ok(Self { operation, pod, file })
     }
 }
 
-impl Refusal {
+impl BrokerError {
     /// All of them: each is counted from zero.
     pub const ALL: [Self; 9] = [
         Self::Absent,
-        Self::Link,
+        Self::Symlink,
         Self::NotASocket,
         Self::Denied,
         Self::Overloaded,
-        Self::NotOurs,
+        Self::UnmanagedDir,
         Self::Forbidden,
         Self::Failed,
-        Self::FolderFull,
+        Self::DirFull,
     ];
 
     /// The refusal as a word.
@@ -121,14 +121,14 @@ impl Refusal {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Absent => "absent",
-            Self::Link => "symlink",
+            Self::Symlink => "symlink",
             Self::NotASocket => "not_a_socket",
             Self::Denied => "denied",
             Self::Overloaded => "overloaded",
-            Self::NotOurs => "not_ours",
+            Self::UnmanagedDir => "not_ours",
             Self::Forbidden => "forbidden",
             Self::Failed => "broker_failed",
-            Self::FolderFull => "folder_full",
+            Self::DirFull => "folder_full",
         }
     }
 
@@ -139,7 +139,7 @@ impl Refusal {
             Self::Absent => {
                 "absent: nobody listens on it; start the app, which must remove the file of the one before and bind again"
             }
-            Self::Link => {
+            Self::Symlink => {
                 "symlink: a link stands there, and none is followed; let the app bind its socket there itself"
             }
             Self::NotASocket => "not_a_socket: something else than a socket for streams stands there; remove it",
@@ -147,23 +147,23 @@ impl Refusal {
                 "denied: its mode keeps the supervisor out; let the app give it mode 0660 after bind, and leave it the pod's group"
             }
             Self::Overloaded => "overloaded: the app does not accept, and its queue is full",
-            Self::NotOurs => {
+            Self::UnmanagedDir => {
                 "not_ours: its folder is not one that the CSI driver made; mount the driver's volume, or in a lab set [sockets] any_file_system"
             }
             Self::Forbidden => {
                 "forbidden: the broker does not answer this user; name it with --supervisor-uid of nova-uds-csi"
             }
             Self::Failed => "broker_failed: the broker did not answer, or failed; look at the log of nova-uds-csi",
-            Self::FolderFull => "folder_full: the app has filled the folder of its pod; let it remove files",
+            Self::DirFull => "folder_full: the app has filled the folder of its pod; let it remove files",
         }
     }
 }
 
 /// The answer as one message.
 #[must_use]
-pub fn encode_answer(answer: Result<(), Refusal>) -> [u8; ANSWER_LEN] {
+pub fn encode_response(response: Result<(), BrokerError>) -> [u8; RESPONSE_LEN] {
     let outcome =
-        answer.err().map_or(0, |refusal| 1 + Refusal::ALL.iter().position(|one| *one == refusal).unwrap_or(0));
+        response.err().map_or(0, |error| 1 + BrokerError::ALL.iter().position(|candidate| *candidate == error).unwrap_or(0));
     [VERSION, u8::try_from(outcome).unwrap_or(u8::MAX)]
 }
 
@@ -171,11 +171,11 @@ pub fn encode_answer(answer: Result<(), Refusal>) -> [u8; ANSWER_LEN] {
 ///
 /// # Errors
 /// When it is none.
-pub fn decode_answer(message: &[u8]) -> Result<Result<(), Refusal>, Malformed> {
+pub fn decode_response(message: &[u8]) -> Result<Result<(), BrokerError>, MalformedMessageError> {
     match message {
         [VERSION, 0] => Ok(Ok(())),
-        [VERSION, outcome] => Refusal::ALL.get(usize::from(*outcome) - 1).map(|refusal| Err(*refusal)).ok_or(Malformed),
-        _ => Err(Malformed),
+        [VERSION, outcome] => BrokerError::ALL.get(usize::from(*outcome) - 1).map(|error| Err(*error)).ok_or(MalformedMessageError),
+        _ => Err(MalformedMessageError),
     }
 }
 
@@ -184,16 +184,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read_as_they_were_written_and_others_are_none() {
-        let question = |what| Question {
-            what,
+    fn round_trips_and_rejects_malformed() {
+        let request = |operation| BrokerRequest {
+            operation,
             pod: PodUid::new("0d3c7b1e-9f52").expect("a uid"),
             file: SocketFile::new("app.sock").expect("a name"),
         };
-        for what in [What::Dial, What::Listen] {
-            assert_eq!(Question::decode(&question(what).encode()), Ok(question(what)));
+        for operation in [BrokerOperation::Dial, BrokerOperation::Listen] {
+            assert_eq!(BrokerRequest::decode(&request(operation).encode()), Ok(request(operation)));
         }
-        for bad in [
+        for malformed in [
             &b""[..],
             b"\x01",
             b"\x02\x01pod\0a",
@@ -207,13 +207,13 @@ mod tests {
             b"\x01\x01../x\0a",
             b"\x01\x01pod\0\xff",
         ] {
-            assert_eq!(Question::decode(bad), Err(Malformed), "{bad:?}");
+            assert_eq!(BrokerRequest::decode(malformed), Err(MalformedMessageError), "{malformed:?}");
         }
-        let long = [b"\x01\x01pod\0".as_slice(), &[b'a'; MAX_QUESTION]].concat();
-        assert_eq!(Question::decode(&long), Err(Malformed));
-        for answer in Refusal::ALL.map(Err).into_iter().chain([Ok(())]) {
-            assert_eq!(decode_answer(&encode_answer(answer)), Ok(answer));
+        let long = [b"\x01\x01pod\0".as_slice(), &[b'a'; MAX_REQUEST_LEN]].concat();
+        assert_eq!(BrokerRequest::decode(&long), Err(MalformedMessageError));
+        for response in BrokerError::ALL.map(Err).into_iter().chain([Ok(())]) {
+            assert_eq!(decode_response(&encode_response(response)), Ok(response));
         }
-        assert_eq!(decode_answer(&[VERSION, 10]), Err(Malformed));
+        assert_eq!(decode_response(&[VERSION, 10]), Err(MalformedMessageError));
     }
 }

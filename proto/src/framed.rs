@@ -17,10 +17,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::frame::{HEAD_LEN, MAX_PAYLOAD, Record};
+use crate::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
 /// From this length on, moving a payload to the front of a buffer costs more than reading the head in front of it alone.
-const LONG: usize = 8 * 1024;
+const LARGE_RECORD_LEN: usize = 8 * 1024;
 
 /// Records over `S`, seen as a plain stream with half-close.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     /// # Errors
     /// Those of the inner stream. The peer then sees an end without FIN, which is a reset too.
     pub async fn abort(&mut self) -> io::Result<()> {
-        self.writer.end(Record::Rst);
+        self.writer.close_with(Record::Rst);
         std::future::poll_fn(|cx| self.poll_flush_all(cx)).await
     }
 
@@ -67,7 +67,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     /// # Errors
     /// Those of the inner stream, and `BrokenPipe` after the end.
     pub fn poll_announce(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<()>> {
-        if self.writer.ended {
+        if self.writer.closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(self.writer.poll_drain(&mut self.inner, cx))?;
@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     }
 
     /// Counts bytes of an announced record that the stream below has taken.
-    pub fn passed(&mut self, bytes: usize) {
+    pub fn advance_announced(&mut self, bytes: usize) {
         self.writer.announced = self.writer.announced.saturating_sub(bytes);
     }
 
@@ -104,76 +104,76 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
 
 /// What the next inbound byte belongs to.
 #[derive(Debug, Clone, Copy)]
-enum Expect {
-    Head,
+enum ReadState {
+    Header,
     Payload(usize),
-    End,
+    Eof,
     Failed(io::ErrorKind, &'static str),
 }
 
 #[derive(Debug)]
 struct Reader {
-    expect: Expect,
-    head: [u8; HEAD_LEN],
-    head_len: usize,
+    state: ReadState,
+    header: [u8; HEADER_LEN],
+    header_len: usize,
     /// Length of the last record.
-    last: usize,
+    last_record_len: usize,
 }
 
 impl Default for Reader {
     fn default() -> Self {
-        Self { expect: Expect::Head, head: [0; HEAD_LEN], head_len: 0, last: 0 }
+        Self { state: ReadState::Header, header: [0; HEADER_LEN], header_len: 0, last_record_len: 0 }
     }
 }
 
 impl Reader {
     /// Most bytes of the next read: behind a long record no payload is read in front of which a head would have to go.
-    fn most(&self) -> usize {
-        match self.expect {
-            Expect::Head if self.last >= LONG => HEAD_LEN - self.head_len,
-            Expect::Payload(left) if self.last >= LONG => left + HEAD_LEN,
+    fn read_limit(&self) -> usize {
+        match self.state {
+            ReadState::Header if self.last_record_len >= LARGE_RECORD_LEN => HEADER_LEN - self.header_len,
+            ReadState::Payload(remaining) if self.last_record_len >= LARGE_RECORD_LEN => remaining + HEADER_LEN,
             _ => usize::MAX,
         }
     }
 
     /// Squeezes the heads out of `bytes`, returns how many payload bytes are left at its front. Stops at FIN, RST and
     /// broken heads; what was before them is still delivered. After FIN nothing counts any more.
-    fn unwrap_records(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut at, mut kept) = (0, 0);
-        while at < bytes.len() {
-            match self.expect {
-                Expect::Head => {
-                    self.take_head_byte(bytes[at]);
-                    at += 1;
+    fn strip_headers(&mut self, bytes: &mut [u8]) -> usize {
+        let (mut pos, mut payload_len) = (0, 0);
+        while pos < bytes.len() {
+            match self.state {
+                ReadState::Header => {
+                    self.push_header_byte(bytes[pos]);
+                    pos += 1;
                 }
-                Expect::Payload(left) => {
-                    let taken = left.min(bytes.len() - at);
-                    bytes.copy_within(at..at + taken, kept);
-                    at += taken;
-                    kept += taken;
-                    self.expect = if taken == left { Expect::Head } else { Expect::Payload(left - taken) };
+                ReadState::Payload(remaining) => {
+                    let len = remaining.min(bytes.len() - pos);
+                    bytes.copy_within(pos..pos + len, payload_len);
+                    pos += len;
+                    payload_len += len;
+                    self.state = if len == remaining { ReadState::Header } else { ReadState::Payload(remaining - len) };
                 }
-                Expect::End | Expect::Failed(..) => break,
+                ReadState::Eof | ReadState::Failed(..) => break,
             }
         }
-        kept
+        payload_len
     }
 
-    fn take_head_byte(&mut self, byte: u8) {
-        self.head[self.head_len] = byte;
-        self.head_len += 1;
-        if self.head_len < HEAD_LEN {
+    fn push_header_byte(&mut self, byte: u8) {
+        self.header[self.header_len] = byte;
+        self.header_len += 1;
+        if self.header_len < HEADER_LEN {
             return;
         }
-        self.head_len = 0;
-        self.expect = match Record::parse(self.head) {
+        self.header_len = 0;
+        self.state = match Record::parse(self.header) {
             Ok(Record::Data(len)) => {
-                self.last = len;
-                Expect::Payload(len)
+                self.last_record_len = len;
+                ReadState::Payload(len)
             }
-            Ok(Record::Fin) => Expect::End,
-            Ok(Record::Rst) => Expect::Failed(io::ErrorKind::ConnectionReset, "the peer reset the stream"),
-            Err(_) => Expect::Failed(io::ErrorKind::InvalidData, "broken record head"),
+            Ok(Record::Fin) => ReadState::Eof,
+            Ok(Record::Rst) => ReadState::Failed(io::ErrorKind::ConnectionReset, "the peer reset the stream"),
+            Err(_) => ReadState::Failed(io::ErrorKind::InvalidData, "broken record head"),
         };
     }
 }
@@ -183,21 +183,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
         let this = self.get_mut();
         let before = buf.filled().len();
         loop {
-            match this.reader.expect {
-                Expect::End => return Poll::Ready(Ok(())),
-                Expect::Failed(kind, why) => return Poll::Ready(Err(io::Error::new(kind, why))),
-                Expect::Head | Expect::Payload(_) if buf.remaining() == 0 => return Poll::Ready(Ok(())),
-                Expect::Head | Expect::Payload(_) => {}
+            match this.reader.state {
+                ReadState::Eof => return Poll::Ready(Ok(())),
+                ReadState::Failed(kind, message) => return Poll::Ready(Err(io::Error::new(kind, message))),
+                ReadState::Header | ReadState::Payload(_) if buf.remaining() == 0 => return Poll::Ready(Ok(())),
+                ReadState::Header | ReadState::Payload(_) => {}
             }
-            ready!(poll_read_most(&mut this.inner, cx, buf, this.reader.most()))?;
+            ready!(poll_read_limited(&mut this.inner, cx, buf, this.reader.read_limit()))?;
             let read = &mut buf.filled_mut()[before..];
             if read.is_empty() {
-                this.reader.expect = Expect::Failed(io::ErrorKind::ConnectionReset, "the stream was cut before FIN");
+                this.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "the stream was cut before FIN");
                 continue;
             }
-            let kept = this.reader.unwrap_records(read);
-            buf.set_filled(before + kept);
-            if kept > 0 {
+            let payload_len = this.reader.strip_headers(read);
+            buf.set_filled(before + payload_len);
+            if payload_len > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -205,18 +205,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
 }
 
 /// A read of so many bytes at most.
-fn poll_read_most<S: AsyncRead + Unpin>(
-    from: &mut S,
+fn poll_read_limited<S: AsyncRead + Unpin>(
+    reader: &mut S,
     cx: &mut Context<'_>,
     buf: &mut ReadBuf<'_>,
-    most: usize,
+    limit: usize,
 ) -> Poll<io::Result<()>> {
-    if buf.remaining() <= most {
-        return Pin::new(from).poll_read(cx, buf);
+    if buf.remaining() <= limit {
+        return Pin::new(reader).poll_read(cx, buf);
     }
-    let mut part = ReadBuf::new(buf.initialize_unfilled_to(most));
-    ready!(Pin::new(from).poll_read(cx, &mut part))?;
-    let read = part.filled().len();
+    let mut limited = ReadBuf::new(buf.initialize_unfilled_to(limit));
+    ready!(Pin::new(reader).poll_read(cx, &mut limited))?;
+    let read = limited.filled().len();
     buf.advance(read);
     Poll::Ready(Ok(()))
 }
@@ -228,16 +228,16 @@ struct Writer {
     sent: usize,
     /// Bytes of an announced record that are still to go past this stream.
     announced: usize,
-    ended: bool,
+    closed: bool,
 }
 
 impl Writer {
-    fn end(&mut self, record: Record) {
+    fn close_with(&mut self, record: Record) {
         // The peer would read it as the next bytes of an announced record.
-        if self.announced == 0 && (!self.ended || record == Record::Rst) {
+        if self.announced == 0 && (!self.closed || record == Record::Rst) {
             self.pending.extend_from_slice(&record.encode());
         }
-        self.ended = true;
+        self.closed = true;
     }
 
     fn poll_drain<S: AsyncWrite + Unpin>(&mut self, inner: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -260,15 +260,15 @@ impl Writer {
         cx: &mut Context<'_>,
         payload: &[u8],
     ) -> Poll<io::Result<()>> {
-        let head = Record::Data(payload.len()).encode();
+        let header = Record::Data(payload.len()).encode();
         let written = if inner.is_write_vectored() {
-            ready!(Pin::new(&mut *inner).poll_write_vectored(cx, &[IoSlice::new(&head), IoSlice::new(payload)]))?
+            ready!(Pin::new(&mut *inner).poll_write_vectored(cx, &[IoSlice::new(&header), IoSlice::new(payload)]))?
         } else {
             0
         };
-        if written < HEAD_LEN + payload.len() {
-            self.pending.extend_from_slice(&head[written.min(HEAD_LEN)..]);
-            self.pending.extend_from_slice(&payload[written.saturating_sub(HEAD_LEN)..]);
+        if written < HEADER_LEN + payload.len() {
+            self.pending.extend_from_slice(&header[written.min(HEADER_LEN)..]);
+            self.pending.extend_from_slice(&payload[written.saturating_sub(HEADER_LEN)..]);
         }
         match self.poll_drain(inner, cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -280,7 +280,7 @@ impl Writer {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FramedStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.writer.ended {
+        if this.writer.closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(this.writer.poll_drain(&mut this.inner, cx))?;
@@ -298,7 +298,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FramedStream<S> {
     /// Sends FIN and flushes. The inner stream stays open: the other direction may still run.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.writer.end(Record::Fin);
+        this.writer.close_with(Record::Fin);
         this.poll_flush_all(cx)
     }
 }
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn only_fin_is_an_end_and_everything_else_is_an_error() {
+    fn treats_only_fin_as_eof() {
         run(async {
             for (bytes, out, error) in [
                 (&b"\x00\x00\x02hi\x01\x00\x00"[..], &b"hi"[..], None),
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_stream_stays_failed_and_an_ended_one_ended() {
+    fn keeps_returning_error_or_eof() {
         run(async {
             let (mut wire, mut stream) = framed(64);
             wire.write_all(b"\x09\x00\x00\x01\x00\x00").await.expect("fits");
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_can_be_written_after_shutdown() {
+    fn rejects_write_after_shutdown() {
         run(async {
             let (mut wire, mut stream) = framed(64);
             stream.write_all(b"ab").await.expect("open");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn after_shutdown_the_answer_still_comes() {
+    fn reads_response_after_shutdown() {
         run(async {
             let (a, b) = duplex(16);
             let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
@@ -445,16 +445,16 @@ mod tests {
             let call = async {
                 client.write_all(&[7; 100_000]).await.expect("request");
                 client.shutdown().await.expect("end");
-                let mut answer = String::new();
-                client.read_to_string(&mut answer).await.expect("answer");
-                assert_eq!(answer, "100000");
+                let mut response = String::new();
+                client.read_to_string(&mut response).await.expect("answer");
+                assert_eq!(response, "100000");
             };
             tokio::join!(serve, call);
         });
     }
 
     #[test]
-    fn abort_reaches_the_peer_as_a_reset_after_what_was_accepted() {
+    fn flushes_data_before_reset() {
         run(async {
             let (a, b) = duplex(4);
             let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
@@ -463,16 +463,16 @@ mod tests {
                 client.abort().await.expect("sent");
             };
             let serve = async {
-                let mut got = Vec::new();
-                let error = server.read_to_end(&mut got).await.expect_err("reset");
-                assert_eq!((&got[..], error.kind()), (&b"hello"[..], io::ErrorKind::ConnectionReset));
+                let mut received = Vec::new();
+                let error = server.read_to_end(&mut received).await.expect_err("reset");
+                assert_eq!((&received[..], error.kind()), (&b"hello"[..], io::ErrorKind::ConnectionReset));
             };
             tokio::join!(call, serve);
         });
     }
 
     #[test]
-    fn the_longest_record_is_exactly_the_longest_payload() {
+    fn caps_record_at_max_payload() {
         run(async {
             let (wire, mut stream) = framed(1 << 20);
             assert_eq!(stream.write(&vec![1; MAX_PAYLOAD + 10]).await.expect("open"), MAX_PAYLOAD);
@@ -485,14 +485,14 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_past_the_stream_is_announced_in_its_turn() {
+    fn writes_announced_record_in_order() {
         run(async {
             let (mut wire, mut stream) = framed(64);
             stream.write_all(b"ab").await.expect("open");
             std::future::poll_fn(|cx| stream.poll_announce(cx, 3)).await.expect("open");
             stream.flush().await.expect("sent");
             stream.inner.write_all(b"cde").await.expect("past it");
-            stream.passed(3);
+            stream.advance_announced(3);
             stream.shutdown().await.expect("end");
             assert!(std::future::poll_fn(|cx| stream.poll_announce(cx, 1)).await.is_err());
             drop(stream);
@@ -503,31 +503,31 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_aborted_in_an_announced_record_says_nothing_that_nobody_sent() {
+    fn omits_rst_inside_announced_record() {
         run(async {
             let (wire, mut stream) = framed(64);
             std::future::poll_fn(|cx| stream.poll_announce(cx, 20)).await.expect("open");
             stream.flush().await.expect("sent");
             stream.inner.write_all(b"abc").await.expect("past it");
-            stream.passed(3);
+            stream.advance_announced(3);
             stream.abort().await.expect("aborted");
             drop(stream);
-            let mut got = Vec::new();
-            let error = FramedStream::new(wire).read_to_end(&mut got).await.expect_err("cut");
-            assert_eq!((&got[..], error.kind()), (&b"abc"[..], io::ErrorKind::ConnectionReset));
+            let mut received = Vec::new();
+            let error = FramedStream::new(wire).read_to_end(&mut received).await.expect_err("cut");
+            assert_eq!((&received[..], error.kind()), (&b"abc"[..], io::ErrorKind::ConnectionReset));
         });
     }
 
     proptest! {
         #[test]
-        fn any_chunking_carries_the_same_bytes(
+        fn round_trips_with_any_chunking(
             writes in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 0..12),
-            pipe in 1_usize..70,
+            pipe_capacity in 1_usize..70,
             read_size in 1_usize..90,
         ) {
             let expected = writes.concat();
-            let got = run(async move {
-                let (a, b) = duplex(pipe);
+            let received = run(async move {
+                let (a, b) = duplex(pipe_capacity);
                 let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
                 let send = async {
                     for chunk in &writes {
@@ -546,19 +546,19 @@ mod tests {
                 };
                 tokio::join!(send, receive).1
             });
-            prop_assert_eq!(got, expected);
+            prop_assert_eq!(received, expected);
         }
 
         #[test]
-        fn long_records_carry_the_same_bytes_however_they_are_cut(
-            writes in proptest::collection::vec((0_usize..3 * LONG, any::<u8>()), 0..8),
-            pipe in 1_usize..3 * LONG,
-            read_size in 1_usize..3 * LONG,
+        fn round_trips_large_records(
+            writes in proptest::collection::vec((0_usize..3 * LARGE_RECORD_LEN, any::<u8>()), 0..8),
+            pipe_capacity in 1_usize..3 * LARGE_RECORD_LEN,
+            read_size in 1_usize..3 * LARGE_RECORD_LEN,
         ) {
             let writes: Vec<_> = writes.into_iter().map(|(len, byte)| vec![byte; len]).collect();
             let expected = writes.concat();
-            let got = run(async move {
-                let (a, b) = duplex(pipe);
+            let received = run(async move {
+                let (a, b) = duplex(pipe_capacity);
                 let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
                 let send = async {
                     for chunk in &writes {
@@ -577,24 +577,24 @@ mod tests {
                 };
                 tokio::join!(send, receive).1
             });
-            prop_assert!(got == expected);
+            prop_assert!(received == expected);
         }
 
         #[test]
-        fn no_bytes_panic_and_chunking_never_changes_the_verdict(
+        fn decodes_independently_of_chunking(
             bytes in proptest::collection::vec(prop_oneof![3 => 0_u8..3, 1 => any::<u8>()], 0..200),
-            cut in 0_usize..200,
+            split_at in 0_usize..200,
         ) {
             let mut whole = (Reader::default(), bytes.clone());
-            let kept = whole.0.unwrap_records(&mut whole.1);
+            let payload_len = whole.0.strip_headers(&mut whole.1);
             let mut split = Reader::default();
             let (mut first, mut second) = (bytes.clone(), bytes.clone());
-            let cut = cut.min(bytes.len());
-            let first_kept = split.unwrap_records(&mut first[..cut]);
-            let second_kept = split.unwrap_records(&mut second[cut..]);
-            let joined = [&first[..first_kept], &second[cut..cut + second_kept]].concat();
-            prop_assert_eq!(&whole.1[..kept], &joined[..]);
-            prop_assert_eq!(format!("{:?}", whole.0.expect), format!("{:?}", split.expect));
+            let split_at = split_at.min(bytes.len());
+            let first_len = split.strip_headers(&mut first[..split_at]);
+            let second_len = split.strip_headers(&mut second[split_at..]);
+            let joined = [&first[..first_len], &second[split_at..split_at + second_len]].concat();
+            prop_assert_eq!(&whole.1[..payload_len], &joined[..]);
+            prop_assert_eq!(format!("{:?}", whole.0.state), format!("{:?}", split.state));
         }
     }
 }

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_serving_is_serving() {
+    fn accepts_only_serving_status() {
         assert!(is_serving(&[8, 1]));
         // A field of tomorrow behind it.
         assert!(is_serving(&[8, 1, 18, 1, b'x']));

@@ -17,14 +17,14 @@ pub const MAGIC: [u8; 4] = *b"NOVR";
 /// The only version so far.
 pub const VERSION: u8 = 1;
 /// Length of the fixed part, in bytes.
-pub const HEAD_LEN: usize = 24;
+pub const HEADER_LEN: usize = 24;
 /// Longest target, in bytes.
-pub const TARGET_MAX: usize = 255;
+pub const MAX_TARGET_LEN: usize = 255;
 
 /// What the connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum HelloKind {
     /// Guest to host: the app's HTTP proxy or SOCKS5 connection; the target is empty.
     Proxy = 1,
     /// Guest to host: a fixed dependency; the target is `name:port`.
@@ -49,7 +49,7 @@ pub enum Kind {
     Stop = 18,
 }
 
-impl Kind {
+impl HelloKind {
     fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             1 => Self::Proxy,
@@ -72,7 +72,7 @@ impl Kind {
         (self as u8) < 16
     }
 
-    fn wants_target(self) -> bool {
+    fn requires_target(self) -> bool {
         matches!(self, Self::Dependency | Self::Unix | Self::Tcp | Self::Socket)
     }
 }
@@ -85,7 +85,7 @@ pub const FLAG_FRAMED: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// What the connection is for.
-    pub kind: Kind,
+    pub kind: HelloKind,
     /// Records instead of raw bytes from here on.
     pub framed: bool,
     /// Boot token of the endpoint.
@@ -116,9 +116,9 @@ pub enum HelloError {
 
 /// The fixed part, parsed: what is left to read is `target_len` bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct HelloHeader {
     /// What the connection is for.
-    pub kind: Kind,
+    pub kind: HelloKind,
     framed: bool,
     token: [u8; 16],
     /// Bytes of target that follow.
@@ -129,27 +129,27 @@ pub struct Head {
 ///
 /// # Errors
 /// When a field is not exactly what the layout allows.
-pub fn parse_head(bytes: &[u8; HEAD_LEN]) -> Result<Head, HelloError> {
+pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError> {
     if bytes[..4] != MAGIC {
         return Err(HelloError::Magic);
     }
     if bytes[4] != VERSION {
         return Err(HelloError::Version);
     }
-    let kind = Kind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
+    let kind = HelloKind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
     if bytes[6] & !FLAG_FRAMED != 0 {
         return Err(HelloError::Flags);
     }
     let target_len = usize::from(bytes[7]);
-    if kind.wants_target() != (target_len > 0) {
+    if kind.requires_target() != (target_len > 0) {
         return Err(HelloError::Target);
     }
     let mut token = [0; 16];
     token.copy_from_slice(&bytes[8..24]);
-    Ok(Head { kind, framed: bytes[6] & FLAG_FRAMED != 0, token, target_len })
+    Ok(HelloHeader { kind, framed: bytes[6] & FLAG_FRAMED != 0, token, target_len })
 }
 
-impl Head {
+impl HelloHeader {
     /// Joins the fixed part and the target bytes.
     ///
     /// # Errors
@@ -170,11 +170,11 @@ impl Hello {
     /// When the target does not fit the kind.
     pub fn encode(&self) -> Result<Vec<u8>, HelloError> {
         let target = self.target.as_bytes();
-        let fits = target.len() <= TARGET_MAX && target.iter().all(u8::is_ascii_graphic);
-        if !fits || self.kind.wants_target() == target.is_empty() {
+        let is_valid = target.len() <= MAX_TARGET_LEN && target.iter().all(u8::is_ascii_graphic);
+        if !is_valid || self.kind.requires_target() == target.is_empty() {
             return Err(HelloError::Target);
         }
-        let mut out = Vec::with_capacity(HEAD_LEN + target.len());
+        let mut out = Vec::with_capacity(HEADER_LEN + target.len());
         out.extend_from_slice(&MAGIC);
         out.push(VERSION);
         out.push(self.kind as u8);
@@ -189,7 +189,7 @@ impl Hello {
 /// The relay's one-byte answer to a host-to-guest hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Status {
+pub enum HelloStatus {
     /// The app accepted; its bytes follow.
     Ok = 0,
     /// The app refused the connection.
@@ -202,7 +202,7 @@ pub enum Status {
     Timeout = 4,
 }
 
-impl Status {
+impl HelloStatus {
     /// Reads the status byte.
     #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
@@ -224,17 +224,17 @@ mod tests {
     use super::*;
 
     fn parse(bytes: &[u8]) -> Result<Hello, HelloError> {
-        let head = parse_head(bytes[..HEAD_LEN].try_into().expect("24 bytes"))?;
-        head.with_target(&bytes[HEAD_LEN..])
+        let header = parse_header(bytes[..HEADER_LEN].try_into().expect("24 bytes"))?;
+        header.with_target(&bytes[HEADER_LEN..])
     }
 
     fn proxy() -> Vec<u8> {
-        Hello { kind: Kind::Proxy, framed: true, token: [9; 16], target: String::new() }.encode().expect("valid")
+        Hello { kind: HelloKind::Proxy, framed: true, token: [9; 16], target: String::new() }.encode().expect("valid")
     }
 
     #[test]
-    fn every_reserved_value_is_refused() {
-        for (at, value, error) in [
+    fn rejects_reserved_values() {
+        for (offset, value, error) in [
             (0, b'X', HelloError::Magic),
             (4, 2, HelloError::Version),
             (5, 0, HelloError::Kind),
@@ -243,28 +243,28 @@ mod tests {
             (7, 1, HelloError::Target),
         ] {
             let mut bytes = proxy();
-            bytes[at] = value;
-            assert_eq!(parse(&bytes), Err(error), "byte {at} = {value}");
+            bytes[offset] = value;
+            assert_eq!(parse(&bytes), Err(error), "byte {offset} = {value}");
         }
     }
 
     #[test]
-    fn targets_are_printable_ascii() {
-        let hello = Hello { kind: Kind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
+    fn requires_printable_ascii_target() {
+        let hello = Hello { kind: HelloKind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
         assert_eq!(parse(&hello.encode().expect("valid")), Ok(hello.clone()));
         for bad in ["", "a b", "a\n", "é"] {
             assert_eq!(Hello { target: bad.into(), ..hello.clone() }.encode(), Err(HelloError::Target));
         }
         let mut bytes = hello.encode().expect("valid");
         for bad in [b' ', b'\n', 0, 0x7f, 0xe9] {
-            bytes[HEAD_LEN] = bad;
+            bytes[HEADER_LEN] = bad;
             assert_eq!(parse(&bytes), Err(HelloError::Target), "{bad}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_bytes_panic_and_what_parses_round_trips(bytes in proptest::collection::vec(any::<u8>(), HEAD_LEN..HEAD_LEN + 300)) {
+        fn round_trips_any_parsed_input(bytes in proptest::collection::vec(any::<u8>(), HEADER_LEN..HEADER_LEN + 300)) {
             if let Ok(hello) = parse(&bytes) {
                 prop_assert_eq!(hello.encode().expect("a parsed hello encodes"), bytes);
             }

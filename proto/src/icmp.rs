@@ -13,7 +13,7 @@
 use std::net::Ipv4Addr;
 
 /// Length of a message, in bytes.
-pub const LEN: usize = 9;
+pub const MESSAGE_LEN: usize = 9;
 
 /// One ping of the app, by everything that tells it from its others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -38,12 +38,12 @@ pub enum Message {
 /// A message of no known type. The connection cannot be resynchronised: close it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("unknown type of ICMP message")]
-pub struct UnknownMessage;
+pub struct UnknownMessageError;
 
 impl Message {
     /// The bytes on the wire.
     #[must_use]
-    pub fn encode(self) -> [u8; LEN] {
+    pub fn encode(self) -> [u8; MESSAGE_LEN] {
         let (kind, echo) = match self {
             Self::Request(echo) => (1, echo),
             Self::Reply(echo) => (2, echo),
@@ -57,7 +57,7 @@ impl Message {
     ///
     /// # Errors
     /// On an unknown type; every other field may have any value.
-    pub fn parse(bytes: [u8; LEN]) -> Result<Self, UnknownMessage> {
+    pub fn parse(bytes: [u8; MESSAGE_LEN]) -> Result<Self, UnknownMessageError> {
         let [kind, a, b, c, d, id_high, id_low, high, low] = bytes;
         let echo = Echo {
             destination: Ipv4Addr::new(a, b, c, d),
@@ -67,7 +67,7 @@ impl Message {
         match kind {
             1 => Ok(Self::Request(echo)),
             2 => Ok(Self::Reply(echo)),
-            _ => Err(UnknownMessage),
+            _ => Err(UnknownMessageError),
         }
     }
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_as_documented() {
+    fn encodes_documented_layout() {
         let echo = Echo { destination: Ipv4Addr::new(10, 64, 3, 1), id: 0x1234, sequence: 7 };
         assert_eq!(Message::Request(echo).encode(), [1, 10, 64, 3, 1, 0x12, 0x34, 0, 7]);
         assert_eq!(Message::Reply(echo).encode()[0], 2);
@@ -87,10 +87,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fuzz_smoke_no_bytes_panic_and_what_parses_round_trips(bytes in any::<[u8; LEN]>()) {
+        fn fuzz_smoke_round_trips_parsed_input(bytes in any::<[u8; MESSAGE_LEN]>()) {
             match Message::parse(bytes) {
                 Ok(message) => prop_assert_eq!(message.encode(), bytes),
-                Err(UnknownMessage) => prop_assert!(!(1..=2).contains(&bytes[0])),
+                Err(UnknownMessageError) => prop_assert!(!(1..=2).contains(&bytes[0])),
             }
         }
     }

@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 /// Why a text is not a valid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {value:?} is not valid: {rule}")]
-pub struct InvalidId {
+#[error("{kind} {value:?} is not valid: {rule}")]
+pub struct InvalidIdError {
     /// What kind of name was expected.
-    pub what: &'static str,
+    pub kind: &'static str,
     /// The text that was refused, shortened to 128 characters.
     pub value: String,
     /// The rule it breaks.
     pub rule: &'static str,
 }
 
-fn refuse(what: &'static str, value: &str, rule: &'static str) -> InvalidId {
-    InvalidId { what, value: value.chars().take(128).collect(), rule }
+fn invalid_id(kind: &'static str, value: &str, rule: &'static str) -> InvalidIdError {
+    InvalidIdError { kind, value: value.chars().take(128).collect(), rule }
 }
 
 macro_rules! name_type {
@@ -32,9 +32,9 @@ macro_rules! name_type {
             ///
             /// # Errors
             /// When the text breaks the rule of the type.
-            pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
+            pub fn new(text: impl Into<String>) -> Result<Self, InvalidIdError> {
                 let text = text.into();
-                if $check(&text) { Ok(Self(text)) } else { Err(refuse($what, &text, $rule)) }
+                if $check(&text) { Ok(Self(text)) } else { Err(invalid_id($what, &text, $rule)) }
             }
 
             /// The name as text.
@@ -51,8 +51,8 @@ macro_rules! name_type {
         }
 
         impl TryFrom<String> for $name {
-            type Error = InvalidId;
-            fn try_from(text: String) -> Result<Self, InvalidId> {
+            type Error = InvalidIdError;
+            fn try_from(text: String) -> Result<Self, InvalidIdError> {
                 Self::new(text)
             }
         }
@@ -64,8 +64,8 @@ macro_rules! name_type {
         }
 
         impl std::str::FromStr for $name {
-            type Err = InvalidId;
-            fn from_str(text: &str) -> Result<Self, InvalidId> {
+            type Err = InvalidIdError;
+            fn from_str(text: &str) -> Result<Self, InvalidIdError> {
                 Self::new(text)
             }
         }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spiffe_ids_are_canonical_or_refused() {
+    fn rejects_non_canonical_spiffe_ids() {
         assert_eq!(
             SpiffeId::new("spiffe://dev.invalid/t/t/w/x").map(|id| id.trust_domain().to_owned()),
             Ok("dev.invalid".into())
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_refuse_what_could_confuse_a_path_or_a_log() {
+    fn rejects_unsafe_labels() {
         for bad in ["", "-a", "a-", "A", "a_b", "a.b", "a/b", "a\n", &"a".repeat(64)] {
             assert!(WorkloadId::new(bad).is_err(), "{bad:?}");
         }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_never_shows() {
+    fn redacts_and_compares_boot_token() {
         assert_eq!(format!("{:?}", BootToken([7; 16])), "BootToken(..)");
         assert!(BootToken([7; 16]).matches(&[7; 16]));
         assert!(!BootToken([7; 16]).matches(&[8; 16]));

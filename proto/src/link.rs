@@ -16,7 +16,7 @@ pub const GUEST_PORT: u32 = 15080;
 /// Lowest guest port that the supervisor may dial.
 pub const MIN_GUEST_PORT: u32 = 15000;
 /// Longest line of the hybrid-vsock handshake, in bytes, with its line feed (Cloud Hypervisor and Firecracker use 32).
-pub const HYBRID_LINE_MAX: usize = 32;
+pub const MAX_HYBRID_LINE_LEN: usize = 32;
 /// The line that nova-init prints on a microVM's console once the relay listens. The node agent waits for it.
 pub const RELAY_READY: &str = "nova-init: relay ready";
 
@@ -30,8 +30,8 @@ pub fn hybrid_connect(port: u32) -> String {
 #[must_use]
 pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     let text = std::str::from_utf8(line).ok()?;
-    let (word, port) = text.split_once(' ')?;
-    if !word.eq_ignore_ascii_case("connect") || !port.bytes().all(|b| b.is_ascii_digit()) {
+    let (command, port) = text.split_once(' ')?;
+    if !command.eq_ignore_ascii_case("connect") || !port.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
     port.parse().ok()
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connect_lines_round_trip_and_refuse_the_rest() {
+    fn parses_connect_lines_strictly() {
         let line = hybrid_connect(15080);
         assert_eq!(parse_hybrid_connect(line.trim_end().as_bytes()), Some(15080));
         assert_eq!(parse_hybrid_connect(b"connect 1"), Some(1));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn ok_lines_carry_a_number() {
+    fn requires_number_in_ok_line() {
         assert!(parse_hybrid_ok(b"OK 1073741824"));
         for bad in [&b"OK"[..], b"OK ", b"OK x", b"ok 1", b"OK 12345678901"] {
             assert!(!parse_hybrid_ok(bad));

@@ -13,26 +13,26 @@
 //! A guest that says nothing, and ends the connection after an answer, is served as well: it may install that one alone.
 
 /// Length of the fixed part, in bytes.
-pub const HEAD_LEN: usize = 4;
+pub const HEADER_LEN: usize = 4;
 /// The guest's byte for an answer that is in force for every program that starts from now on.
 pub const INSTALLED: u8 = 1;
 /// The guest's byte for an answer that it cannot put in force.
 pub const NOT_INSTALLED: u8 = 0;
 /// Most bytes of PEM: a CA with thousands of names. More is not an answer.
-pub const MAX: usize = 256 * 1024;
+pub const MAX_PEM_LEN: usize = 256 * 1024;
 
 /// The text is longer than [`MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the certificates are longer than {MAX} bytes")]
-pub struct TooLong;
+#[error("the certificates are longer than {MAX_PEM_LEN} bytes")]
+pub struct PemTooLongError;
 
 /// The whole answer; an empty `pem` says that there is nothing to install.
 ///
 /// # Errors
 /// When `pem` is too long.
-pub fn encode(pem: &str) -> Result<Vec<u8>, TooLong> {
-    let length = u32::try_from(pem.len()).ok().filter(|_| pem.len() <= MAX).ok_or(TooLong)?;
-    let mut out = Vec::with_capacity(HEAD_LEN + pem.len());
+pub fn encode(pem: &str) -> Result<Vec<u8>, PemTooLongError> {
+    let length = u32::try_from(pem.len()).ok().filter(|_| pem.len() <= MAX_PEM_LEN).ok_or(PemTooLongError)?;
+    let mut out = Vec::with_capacity(HEADER_LEN + pem.len());
     out.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(pem.as_bytes());
     Ok(out)
@@ -42,8 +42,8 @@ pub fn encode(pem: &str) -> Result<Vec<u8>, TooLong> {
 ///
 /// # Errors
 /// When there would be too many.
-pub fn parse_head(head: [u8; HEAD_LEN]) -> Result<usize, TooLong> {
-    usize::try_from(u32::from_be_bytes(head)).ok().filter(|length| *length <= MAX).ok_or(TooLong)
+pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, PemTooLongError> {
+    usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| *length <= MAX_PEM_LEN).ok_or(PemTooLongError)
 }
 
 #[cfg(test)]
@@ -51,20 +51,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_is_too_long_is_none() {
-        assert_eq!(parse_head([0xff; 4]), Err(TooLong));
-        assert_eq!(parse_head([0, 4, 0, 1]), Err(TooLong));
-        assert_eq!(parse_head([0, 4, 0, 0]), Ok(MAX));
-        assert_eq!(encode(&"x".repeat(MAX + 1)), Err(TooLong));
+    fn rejects_oversized_update() {
+        assert_eq!(parse_header([0xff; 4]), Err(PemTooLongError));
+        assert_eq!(parse_header([0, 4, 0, 1]), Err(PemTooLongError));
+        assert_eq!(parse_header([0, 4, 0, 0]), Ok(MAX_PEM_LEN));
+        assert_eq!(encode(&"x".repeat(MAX_PEM_LEN + 1)), Err(PemTooLongError));
     }
 
     #[test]
-    fn what_is_sent_can_be_read() {
+    fn round_trips_update() {
         for pem in ["", "-----BEGIN CERTIFICATE-----\n"] {
             let bytes = encode(pem).expect("short");
-            let (head, rest) = bytes.split_at(HEAD_LEN);
-            assert_eq!(parse_head(head.try_into().expect("4 bytes")), Ok(pem.len()));
-            assert_eq!(rest, pem.as_bytes());
+            let (header, body) = bytes.split_at(HEADER_LEN);
+            assert_eq!(parse_header(header.try_into().expect("4 bytes")), Ok(pem.len()));
+            assert_eq!(body, pem.as_bytes());
         }
     }
 }

@@ -22,21 +22,21 @@ pub const ROOT: &str = "/run/aether/uds";
 /// The annotation of a pod that asks for delivery to a socket.
 pub const ANNOTATION: &str = "endpoint.aether.io/uds-socket";
 /// The label of pods that belong to the mesh; without it, or with another value than `true`, the annotation means nothing.
-pub const MANAGED: &str = "aether.io/managed";
+pub const MANAGED_LABEL: &str = "aether.io/managed";
 /// Longest path of a Unix socket, in bytes.
-pub const SUN_PATH: usize = 107;
+pub const MAX_SOCKET_PATH_LEN: usize = 107;
 /// Length of the uid that Kubernetes gives a pod, in bytes.
 pub const UID_LEN: usize = 36;
 /// Longest file name below [`ROOT`], in bytes, whatever the volume is called.
-pub const MAX_FILE: usize = SUN_PATH - ROOT.len() - 1 - UID_LEN - 1;
+pub const MAX_FILE_NAME_LEN: usize = MAX_SOCKET_PATH_LEN - ROOT.len() - 1 - UID_LEN - 1;
 /// The socket in the folder of a pod on which its app calls out, over HTTP.
-pub const CALL_SOCKET: &str = "mesh.sock";
+pub const EGRESS_SOCKET: &str = "mesh.sock";
 /// How the names of all sockets begin on which apps call out. No app serves on such a one: who calls the app would then call out in its name.
-const CALL_PREFIX: &str = "mesh.";
+const EGRESS_PREFIX: &str = "mesh.";
 
 /// What a pod asks for: a file in one of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct SocketRequest {
     /// The volume, by its name in the pod.
     pub volume: String,
     /// The socket in it.
@@ -53,12 +53,12 @@ pub struct Volume {
     /// Its name in the pod.
     pub name: String,
     /// Whether the CSI driver makes it.
-    pub is_carrier: bool,
+    pub is_csi: bool,
 }
 
 /// Why a pod gets no delivery to a socket. Label of a metric, so the set is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
+pub enum UdsRejectReason {
     /// This node does not deliver to sockets.
     Disabled,
     /// The pod has more than one volume of the driver.
@@ -79,7 +79,7 @@ pub enum Reason {
     RuntimeMismatch,
 }
 
-impl Reason {
+impl UdsRejectReason {
     /// All of them: each is counted from zero.
     pub const ALL: [Self; 9] = [
         Self::Disabled,
@@ -110,27 +110,27 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for UdsRejectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
 }
 
-impl std::error::Error for Reason {}
+impl std::error::Error for UdsRejectReason {}
 
 impl SocketFile {
     /// Takes one clean part of a path.
     ///
     /// # Errors
     /// [`Reason::BadFile`] for nothing, `.`, `..`, and names with a slash or a control character.
-    pub fn new(name: &str) -> Result<Self, Reason> {
-        if is_segment(name) { Ok(Self(name.to_owned())) } else { Err(Reason::BadFile) }
+    pub fn new(name: &str) -> Result<Self, UdsRejectReason> {
+        if is_segment(name) { Ok(Self(name.to_owned())) } else { Err(UdsRejectReason::BadFile) }
     }
 
     /// The socket on which an app calls one destination, whatever its client names. `None` if a path would be too long with it.
     #[must_use]
-    pub fn to_call(host: &str, port: u16) -> Option<Self> {
-        Self::new(&format!("{CALL_PREFIX}{host}_{port}.sock")).ok().filter(|file| file.0.len() <= MAX_FILE)
+    pub fn for_egress(host: &str, port: u16) -> Option<Self> {
+        Self::new(&format!("{EGRESS_PREFIX}{host}_{port}.sock")).ok().filter(|file| file.0.len() <= MAX_FILE_NAME_LEN)
     }
 
     /// The name.
@@ -141,26 +141,26 @@ impl SocketFile {
 
     /// Whether apps call out on a socket of this name; else it is one on which an app is called.
     #[must_use]
-    pub fn is_to_call(&self) -> bool {
-        self.0.starts_with(CALL_PREFIX)
+    pub fn is_egress(&self) -> bool {
+        self.0.starts_with(EGRESS_PREFIX)
     }
 }
 
-impl FromStr for Request {
-    type Err = Reason;
+impl FromStr for SocketRequest {
+    type Err = UdsRejectReason;
 
     /// `<volume>/<file>`. Which volumes there are and how long a path may be is for [`resolve`] to say.
-    fn from_str(text: &str) -> Result<Self, Reason> {
-        let (volume, file) = text.split_once('/').ok_or(Reason::BadRequest)?;
+    fn from_str(text: &str) -> Result<Self, UdsRejectReason> {
+        let (volume, file) = text.split_once('/').ok_or(UdsRejectReason::BadRequest)?;
         if !is_segment(volume) || file.contains('/') {
-            return Err(Reason::BadRequest);
+            return Err(UdsRejectReason::BadRequest);
         }
         let file = SocketFile::new(file)?;
-        if file.is_to_call() { Err(Reason::BadFile) } else { Ok(Self { volume: volume.to_owned(), file }) }
+        if file.is_egress() { Err(UdsRejectReason::BadFile) } else { Ok(Self { volume: volume.to_owned(), file }) }
     }
 }
 
-impl fmt::Display for Request {
+impl fmt::Display for SocketRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.volume, self.file.0)
     }
@@ -170,19 +170,19 @@ impl fmt::Display for Request {
 ///
 /// # Errors
 /// The first reason why there is none.
-pub fn resolve(root: &Path, pod: Option<&PodUid>, volumes: &[Volume], request: &str) -> Result<PathBuf, Reason> {
-    if volumes.iter().filter(|volume| volume.is_carrier).count() > 1 {
-        return Err(Reason::MultipleVolumes);
+pub fn resolve(root: &Path, pod: Option<&PodUid>, volumes: &[Volume], request: &str) -> Result<PathBuf, UdsRejectReason> {
+    if volumes.iter().filter(|volume| volume.is_csi).count() > 1 {
+        return Err(UdsRejectReason::MultipleVolumes);
     }
-    let pod = pod.ok_or(Reason::NoUid)?;
+    let pod = pod.ok_or(UdsRejectReason::NoUid)?;
     let volume = request.split('/').next().unwrap_or_default();
-    let parsed: Result<Request, Reason> = request.parse();
-    if parsed == Err(Reason::BadRequest) {
-        return Err(Reason::BadRequest);
+    let parsed: Result<SocketRequest, UdsRejectReason> = request.parse();
+    if parsed == Err(UdsRejectReason::BadRequest) {
+        return Err(UdsRejectReason::BadRequest);
     }
     match volumes.iter().find(|declared| declared.name == volume) {
-        None => Err(Reason::VolumeNotDeclared),
-        Some(Volume { is_carrier: false, .. }) => Err(Reason::NotCsi),
+        None => Err(UdsRejectReason::VolumeNotDeclared),
+        Some(Volume { is_csi: false, .. }) => Err(UdsRejectReason::NotCsi),
         Some(_) => socket_path(root, pod, &parsed?.file),
     }
 }
@@ -191,18 +191,18 @@ pub fn resolve(root: &Path, pod: Option<&PodUid>, volumes: &[Volume], request: &
 ///
 /// # Errors
 /// [`Reason::PathTooLong`]: the kernel would not take it.
-pub fn socket_path(root: &Path, pod: &PodUid, file: &SocketFile) -> Result<PathBuf, Reason> {
+pub fn socket_path(root: &Path, pod: &PodUid, file: &SocketFile) -> Result<PathBuf, UdsRejectReason> {
     let path = root.join(pod.as_str()).join(&file.0);
-    if path.as_os_str().len() > SUN_PATH { Err(Reason::PathTooLong) } else { Ok(path) }
+    if path.as_os_str().len() > MAX_SOCKET_PATH_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(path) }
 }
 
 /// What is checked before there is a pod: that any pod with a volume of this name could have this socket below [`ROOT`].
 ///
 /// # Errors
 /// Why no pod could.
-pub fn check_request(request: &str) -> Result<Request, Reason> {
-    let request: Request = request.parse()?;
-    if request.file.0.len() > MAX_FILE { Err(Reason::PathTooLong) } else { Ok(request) }
+pub fn check_request(request: &str) -> Result<SocketRequest, UdsRejectReason> {
+    let request: SocketRequest = request.parse()?;
+    if request.file.0.len() > MAX_FILE_NAME_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(request) }
 }
 
 /// Who has asked for delivery to a socket.
@@ -217,7 +217,7 @@ pub enum Origin<'a> {
 /// What counts for a pod: its annotation, or else the policy of its service, of which the smallest name counts if there are several.
 /// `policies` are names with what they ask for.
 #[must_use]
-pub fn choose<'a>(
+pub fn select_request<'a>(
     annotation: Option<&'a str>,
     policies: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Option<(Origin<'a>, &'a str)> {
@@ -240,69 +240,69 @@ mod tests {
     }
 
     fn volumes() -> Vec<Volume> {
-        vec![Volume { name: "uds".into(), is_carrier: true }, Volume { name: "tmp".into(), is_carrier: false }]
+        vec![Volume { name: "uds".into(), is_csi: true }, Volume { name: "tmp".into(), is_csi: false }]
     }
 
-    fn of(request: &str) -> Result<PathBuf, Reason> {
+    fn resolve_request(request: &str) -> Result<PathBuf, UdsRejectReason> {
         resolve(Path::new(ROOT), Some(&pod()), &volumes(), request)
     }
 
     #[test]
-    fn only_one_clean_name_in_the_volume_of_the_driver_is_a_socket() {
-        assert_eq!(of("uds/app.sock"), Ok(Path::new(ROOT).join(pod().as_str()).join("app.sock")));
+    fn requires_plain_name_in_csi_volume() {
+        assert_eq!(resolve_request("uds/app.sock"), Ok(Path::new(ROOT).join(pod().as_str()).join("app.sock")));
         for (request, reason) in [
-            ("", Reason::BadRequest),
-            ("uds", Reason::BadRequest),
-            ("/app.sock", Reason::BadRequest),
-            ("../app.sock", Reason::BadRequest),
-            ("uds/a/app.sock", Reason::BadRequest),
-            ("/uds/app.sock", Reason::BadRequest),
-            ("uds/", Reason::BadFile),
-            ("uds/.", Reason::BadFile),
-            ("uds/..", Reason::BadFile),
-            ("uds/a\0b", Reason::BadFile),
-            ("uds/a\nb", Reason::BadFile),
-            ("uds/mesh.sock", Reason::BadFile),
-            ("other/app.sock", Reason::VolumeNotDeclared),
-            ("tmp/app.sock", Reason::NotCsi),
+            ("", UdsRejectReason::BadRequest),
+            ("uds", UdsRejectReason::BadRequest),
+            ("/app.sock", UdsRejectReason::BadRequest),
+            ("../app.sock", UdsRejectReason::BadRequest),
+            ("uds/a/app.sock", UdsRejectReason::BadRequest),
+            ("/uds/app.sock", UdsRejectReason::BadRequest),
+            ("uds/", UdsRejectReason::BadFile),
+            ("uds/.", UdsRejectReason::BadFile),
+            ("uds/..", UdsRejectReason::BadFile),
+            ("uds/a\0b", UdsRejectReason::BadFile),
+            ("uds/a\nb", UdsRejectReason::BadFile),
+            ("uds/mesh.sock", UdsRejectReason::BadFile),
+            ("other/app.sock", UdsRejectReason::VolumeNotDeclared),
+            ("tmp/app.sock", UdsRejectReason::NotCsi),
         ] {
-            assert_eq!(of(request), Err(reason), "{request:?}");
+            assert_eq!(resolve_request(request), Err(reason), "{request:?}");
         }
         let two = [volumes(), volumes()].concat();
-        assert_eq!(resolve(Path::new(ROOT), Some(&pod()), &two, "uds/a"), Err(Reason::MultipleVolumes));
-        assert_eq!(resolve(Path::new(ROOT), None, &volumes(), "uds/a"), Err(Reason::NoUid));
+        assert_eq!(resolve(Path::new(ROOT), Some(&pod()), &two, "uds/a"), Err(UdsRejectReason::MultipleVolumes));
+        assert_eq!(resolve(Path::new(ROOT), None, &volumes(), "uds/a"), Err(UdsRejectReason::NoUid));
     }
 
     #[test]
-    fn a_name_may_have_54_bytes_and_less_below_a_longer_root() {
-        assert_eq!(MAX_FILE, 54);
+    fn limits_file_name_by_root_length() {
+        assert_eq!(MAX_FILE_NAME_LEN, 54);
         let file = |length: usize| format!("{}/{}", "v".repeat(63), "f".repeat(length));
         assert!(check_request(&file(54)).is_ok());
-        assert_eq!(check_request(&file(55)), Err(Reason::PathTooLong));
-        let long = [Volume { name: "v".repeat(63), is_carrier: true }];
-        let at = |root: &str, length| resolve(Path::new(root), Some(&pod()), &long, &file(length));
-        assert_eq!(at(ROOT, 54).expect("fits").as_os_str().len(), SUN_PATH);
-        assert_eq!(at(ROOT, 55), Err(Reason::PathTooLong));
-        assert!(at("/run/aether/uds2", 53).is_ok());
-        assert_eq!(at("/run/aether/uds2", 54), Err(Reason::PathTooLong));
+        assert_eq!(check_request(&file(55)), Err(UdsRejectReason::PathTooLong));
+        let long = [Volume { name: "v".repeat(63), is_csi: true }];
+        let resolve_under = |root: &str, length| resolve(Path::new(root), Some(&pod()), &long, &file(length));
+        assert_eq!(resolve_under(ROOT, 54).expect("fits").as_os_str().len(), MAX_SOCKET_PATH_LEN);
+        assert_eq!(resolve_under(ROOT, 55), Err(UdsRejectReason::PathTooLong));
+        assert!(resolve_under("/run/aether/uds2", 53).is_ok());
+        assert_eq!(resolve_under("/run/aether/uds2", 54), Err(UdsRejectReason::PathTooLong));
     }
 
     #[test]
-    fn the_sockets_on_which_apps_call_out_have_names_that_no_app_serves_on() {
-        let to_call = SocketFile::to_call("db.t.nova", 5432).expect("short");
-        assert_eq!(to_call.as_str(), "mesh.db.t.nova_5432.sock");
-        assert!(to_call.is_to_call() && SocketFile::new(CALL_SOCKET).is_ok_and(|file| file.is_to_call()));
-        assert!(!SocketFile::new("mesh").expect("a name").is_to_call());
-        let longest = "h".repeat(MAX_FILE - "mesh._80.sock".len());
-        assert!(SocketFile::to_call(&longest, 80).is_some());
-        assert_eq!(SocketFile::to_call(&longest, 443), None);
+    fn reserves_prefix_for_egress_sockets() {
+        let egress = SocketFile::for_egress("db.t.nova", 5432).expect("short");
+        assert_eq!(egress.as_str(), "mesh.db.t.nova_5432.sock");
+        assert!(egress.is_egress() && SocketFile::new(EGRESS_SOCKET).is_ok_and(|file| file.is_egress()));
+        assert!(!SocketFile::new("mesh").expect("a name").is_egress());
+        let longest = "h".repeat(MAX_FILE_NAME_LEN - "mesh._80.sock".len());
+        assert!(SocketFile::for_egress(&longest, 80).is_some());
+        assert_eq!(SocketFile::for_egress(&longest, 443), None);
     }
 
     #[test]
-    fn the_annotation_counts_before_any_policy_and_of_policies_the_smallest_name() {
+    fn prefers_annotation_then_first_policy() {
         let policies = [("b", "uds/b"), ("a", "uds/a"), ("c", "uds/c")];
-        assert_eq!(choose(Some("uds/own"), policies), Some((Origin::Annotation, "uds/own")));
-        assert_eq!(choose(None, policies), Some((Origin::Policy("a"), "uds/a")));
-        assert_eq!(choose(None, []), None);
+        assert_eq!(select_request(Some("uds/own"), policies), Some((Origin::Annotation, "uds/own")));
+        assert_eq!(select_request(None, policies), Some((Origin::Policy("a"), "uds/a")));
+        assert_eq!(select_request(None, []), None);
     }
 }

@@ -4,13 +4,13 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
-use nova_proto::hello::TARGET_MAX;
+use nova_proto::hello::MAX_TARGET_LEN;
 use serde::{Deserialize, Serialize};
 
 /// How the guest reaches its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Link {
+pub enum HostLink {
     /// A microVM: AF_VSOCK.
     Vsock {
         /// The only peer that may dial the relay: 2, the host.
@@ -26,7 +26,7 @@ pub enum Link {
 /// What the supervisor may reach in the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ingress {
+pub enum IngressTarget {
     /// A TCP port of the app on 127.0.0.1.
     Tcp(u16),
     /// A Unix socket of the app: a file name in the socket folder.
@@ -57,7 +57,7 @@ impl Dependency {
 
     /// Where the app reaches it.
     #[must_use]
-    pub fn listen_on(&self) -> SocketAddrV4 {
+    pub fn listen_addr(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.guest_ip, self.port)
     }
 
@@ -86,12 +86,12 @@ pub struct ConfigError(pub Vec<String>);
 
 /// Collects mistakes.
 #[derive(Debug, Default)]
-pub(crate) struct Mistakes(Vec<String>);
+pub(crate) struct Diagnostics(Vec<String>);
 
-impl Mistakes {
-    pub(crate) fn unless(&mut self, fine: bool, mistake: impl FnOnce() -> String) {
-        if !fine {
-            self.0.push(mistake());
+impl Diagnostics {
+    pub(crate) fn require(&mut self, condition: bool, message: impl FnOnce() -> String) {
+        if !condition {
+            self.0.push(message());
         }
     }
 
@@ -108,7 +108,7 @@ pub(crate) fn is_host_name(text: &str) -> bool {
 
 /// One path segment that a hello can carry.
 pub(crate) fn is_socket_name(text: &str) -> bool {
-    (1..=TARGET_MAX).contains(&text.len())
+    (1..=MAX_TARGET_LEN).contains(&text.len())
         && !matches!(text, "." | "..")
         && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
 }
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_32_hex_digits_and_nothing_else() {
+    fn requires_32_hex_digit_token() {
         for bad in ["", "00", "+0000000000000000000000000000000", "0g000000000000000000000000000000", &"0".repeat(33)] {
             assert_eq!(token_hex::parse(bad), None, "{bad}");
         }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn names_cannot_add_lines_or_segments() {
+    fn rejects_delimiters_in_names() {
         for bad in ["", "a b", "a\n", "a:1", "a/b", "é"] {
             assert!(!is_host_name(bad), "{bad:?}");
         }

@@ -20,48 +20,48 @@ use rustix::net::{
 use crate::relay::config::RelayConfig;
 
 /// Descriptors in one message; the kernel takes 253.
-const BATCH: usize = 128;
+const MAX_FDS_PER_MESSAGE: usize = 128;
 /// Longest configuration that is read, in bytes.
-const LONGEST: usize = 1 << 20;
+const MAX_CONFIG_BYTES: usize = 1 << 20;
 
 /// What root made for the relay.
 #[derive(Debug, Default)]
-pub struct Handed {
+pub struct RelayFds {
     /// Listening, one for each of the configuration's `egress_sockets`.
     pub sockets: Vec<UnixListener>,
     /// The device that the app's pings go to, if the configuration has `ping_from`.
     pub tun: Option<OwnedFd>,
 }
 
-impl Handed {
+impl RelayFds {
     /// Sends all of it and the configuration, then ends.
     ///
     /// # Errors
     /// When the relay ended.
-    pub fn send(&self, mut to: UnixStream, config: &[u8]) -> io::Result<()> {
+    pub fn send(&self, mut stream: UnixStream, config: &[u8]) -> io::Result<()> {
         let sockets = self.sockets.iter().map(AsFd::as_fd);
-        let all: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
-        for batch in all.chunks(BATCH) {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
+        let fds: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
+        for batch in fds.chunks(MAX_FDS_PER_MESSAGE) {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(batch));
-            sendmsg(&to, &[IoSlice::new(b" ")], &mut control, SendFlags::NOSIGNAL)?;
+            sendmsg(&stream, &[IoSlice::new(b" ")], &mut control, SendFlags::NOSIGNAL)?;
         }
-        to.write_all(config)
+        stream.write_all(config)
     }
 
     /// Tells what the descriptors are.
     ///
     /// # Errors
     /// When there are more or fewer than the configuration speaks of.
-    pub fn of(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        let wanted = config.egress_sockets.len() + usize::from(config.ping_from.is_some());
-        if descriptors.len() != wanted {
-            let problem = format!(
-                "the configuration speaks of {wanted} sockets and devices, but {} were handed over",
+    pub fn from_fds(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
+        let expected = config.egress_sockets.len() + usize::from(config.ping_from.is_some());
+        if descriptors.len() != expected {
+            let detail = format!(
+                "the configuration speaks of {expected} sockets and devices, but {} were handed over",
                 descriptors.len()
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
         }
         let mut descriptors = descriptors.into_iter();
         let sockets = descriptors.by_ref().take(config.egress_sockets.len()).map(UnixListener::from).collect();
@@ -73,36 +73,36 @@ impl Handed {
 ///
 /// # Errors
 /// When it breaks or is too long.
-pub fn receive(from: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
+pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let (mut text, mut descriptors) = (Vec::new(), Vec::new());
     let mut buffer = vec![0; 64 * 1024];
     loop {
-        let read = match receive_some(from, &mut buffer, &mut descriptors) {
-            Err(error) if error == rustix::io::Errno::NOTSOCK => rustix::io::read(from, &mut buffer)?,
+        let read = match recv_with_fds(fd, &mut buffer, &mut descriptors) {
+            Err(error) if error == rustix::io::Errno::NOTSOCK => rustix::io::read(fd, &mut buffer)?,
             read => read?,
         };
         if read == 0 {
             return Ok((text, descriptors));
         }
         text.extend_from_slice(&buffer[..read]);
-        if text.len() > LONGEST {
+        if text.len() > MAX_CONFIG_BYTES {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the configuration is longer than 1 MiB"));
         }
     }
 }
 
 /// Reads once, and keeps the descriptors that came with the bytes.
-pub(crate) fn receive_some(
-    from: BorrowedFd<'_>,
+pub(crate) fn recv_with_fds(
+    fd: BorrowedFd<'_>,
     buffer: &mut [u8],
     descriptors: &mut Vec<OwnedFd>,
 ) -> rustix::io::Result<usize> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(from, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let received = recvmsg(fd, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(more) = message {
-            descriptors.extend(more);
+        if let RecvAncillaryMessage::ScmRights(fds) = message {
+            descriptors.extend(fds);
         }
     }
     Ok(received.bytes)
@@ -117,13 +117,13 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_arrive_in_order_before_the_text() {
+    fn receives_descriptors_in_order() {
         let dir = tempfile::tempdir().expect("dir");
         let names: Vec<String> = (0..300).map(|number| number.to_string()).collect();
         let sockets = names.iter().map(|name| listener(&dir, name)).collect();
-        let (ours, theirs) = UnixStream::pair().expect("a pair");
-        let sent = std::thread::spawn(move || Handed { sockets, tun: None }.send(ours, b"{}"));
-        let (text, descriptors) = receive(theirs.as_fd()).expect("received");
+        let (sender, receiver) = UnixStream::pair().expect("a pair");
+        let sent = std::thread::spawn(move || RelayFds { sockets, tun: None }.send(sender, b"{}"));
+        let (text, descriptors) = receive(receiver.as_fd()).expect("received");
         sent.join().expect("no panic").expect("sent");
         assert_eq!(text.trim_ascii(), b"{}");
         let received: Vec<String> = descriptors
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_carries_the_text_alone() {
+    fn reads_config_from_pipe() {
         let (reader, mut writer) = io::pipe().expect("a pipe");
         writer.write_all(b"{}").expect("written");
         drop(writer);

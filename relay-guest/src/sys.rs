@@ -29,11 +29,11 @@ nix::ioctl_write_int_bad!(
 ///
 /// # Errors
 /// When it has neither this priority nor CAP_SYS_NICE, or its control group has no real-time budget.
-pub(crate) fn run_first() -> io::Result<()> {
+pub(crate) fn set_realtime_priority() -> io::Result<()> {
     let (policy, priority): (c_int, c_int) = (libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, 1);
     // SAFETY: the kernel reads its `sched_param`, which is this one number.
-    let done = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const priority) };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let ret = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const priority) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Makes the descriptor of `/dev/net/tun` that of a new tun device `name` without packet information. The device goes with
@@ -41,9 +41,9 @@ pub(crate) fn run_first() -> io::Result<()> {
 ///
 /// # Errors
 /// When the caller may not, the name is too long or taken.
-pub(crate) fn make_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {
+pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL;
-    let mut wanted = libc::ifreq {
+    let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
             ifru_flags: c_short::from_ne_bytes(u16::try_from(flags).map_err(io::Error::other)?.to_ne_bytes()),
@@ -52,11 +52,11 @@ pub(crate) fn make_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Re
     if name.len() >= libc::IFNAMSIZ {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    for (to, from) in wanted.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = c_char::from_ne_bytes([from]);
+    for (dst, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *dst = c_char::from_ne_bytes([byte]);
     }
     // SAFETY: the kernel reads and writes one `ifreq`, which is ours and whole; the name ends in zero, checked above.
-    unsafe { tun_set_iff(file.as_raw_fd(), &raw const wanted) }?;
+    unsafe { tun_set_iff(file.as_raw_fd(), &raw const request) }?;
     if let Some(owner) = owner {
         // SAFETY: takes a number and touches no memory of ours.
         unsafe { tun_set_owner(file.as_raw_fd(), owner.cast_signed()) }?;
@@ -66,12 +66,12 @@ pub(crate) fn make_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Re
 
 /// Lets nobody pass descriptors over a Unix socket, nor over what it accepts from now on. Whoever reads bytes that come with a descriptor
 /// closes it, also if he never asked for it, and the sender can make that take as long as he likes. Kernels before 6.16 cannot refuse them.
-pub(crate) fn refuse_descriptors(socket: BorrowedFd<'_>) {
+pub(crate) fn disable_fd_passing(socket: BorrowedFd<'_>) {
     set_pass_rights(socket, 0);
 }
 
 /// Takes that back, for this socket alone.
-pub(crate) fn take_descriptors(socket: BorrowedFd<'_>) {
+pub(crate) fn enable_fd_passing(socket: BorrowedFd<'_>) {
     set_pass_rights(socket, 1);
 }
 
@@ -82,7 +82,7 @@ fn set_pass_rights(socket: BorrowedFd<'_>, value: c_int) {
 }
 
 /// How much of what was written to a TCP connection its other end has not acknowledged yet.
-pub(crate) fn undelivered(socket: BorrowedFd<'_>) -> u32 {
+pub(crate) fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     let mut bytes: c_int = 0;
     // SAFETY: the kernel writes one number into a local that lives until the call returns. A failure leaves it as it is.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };

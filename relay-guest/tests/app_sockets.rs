@@ -6,39 +6,39 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 
 use nix::unistd::geteuid;
-use nova_proto::hello::{Kind, Status};
+use nova_proto::hello::{HelloKind, HelloStatus};
 
 use crate::common::{Guest, TOKEN, eventually};
 
 #[test]
-fn a_socket_that_is_closed_to_the_relay_is_told_from_one_on_which_nobody_listens() {
+fn distinguishes_denied_from_refused() {
     let mut guest = Guest::new(true, |_| ());
     guest.is_confined = true;
     guest.start();
     let socket = guest.path("app.sock");
-    let answer = || Status::from_byte(guest.dial_target(Kind::Socket, "app.sock", TOKEN).0);
-    assert_eq!(answer(), Some(Status::Refused), "the app has not started yet");
+    let dial_status = || HelloStatus::from_byte(guest.dial_target(HelloKind::Socket, "app.sock", TOKEN).0);
+    assert_eq!(dial_status(), Some(HelloStatus::Refused), "the app has not started yet");
     let app = UnixListener::bind(&socket).expect("bind");
-    for (mode, wanted) in [(0o000, Status::Denied), (0o660, Status::Ok)] {
+    for (mode, expected) in [(0o000, HelloStatus::Denied), (0o660, HelloStatus::Ok)] {
         fs::set_permissions(&socket, Permissions::from_mode(mode)).expect("chmod");
-        assert_eq!(answer(), Some(wanted), "{mode:03o}");
+        assert_eq!(dial_status(), Some(expected), "{mode:03o}");
     }
     drop(app);
     // A program that another test starts just now may have it open for a moment.
-    eventually("the file that an app leaves is no app", || (answer() == Some(Status::Refused)).then_some(()));
+    eventually("the file that an app leaves is no app", || (dial_status() == Some(HelloStatus::Refused)).then_some(()));
     fs::remove_file(&socket).expect("removed, as an app does it that starts again");
     let _app = UnixListener::bind(&socket).expect("bind");
-    assert_eq!(answer(), Some(Status::Ok));
+    assert_eq!(dial_status(), Some(HelloStatus::Ok));
 }
 
 #[test]
 #[ignore = "root: needs root"]
-fn of_other_groups_the_relay_is_only_in_the_one_of_the_sockets() {
+fn sets_only_socket_supplementary_group() {
     assert!(geteuid().is_root(), "this test needs root");
     let init = env!("CARGO_BIN_EXE_nova-init");
-    let words = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];
-    let output = Command::new(init).args(words).output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stdout).replace('\t', " ");
-    assert_eq!(said.lines().nth(2).map(str::trim), Some("Groups: 64002"), "{output:?}");
-    assert!(said.starts_with("Uid: 64001 64001"), "{said}");
+    let args = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];
+    let output = Command::new(init).args(args).output().expect("it runs");
+    let status = String::from_utf8_lossy(&output.stdout).replace('\t', " ");
+    assert_eq!(status.lines().nth(2).map(str::trim), Some("Groups: 64002"), "{output:?}");
+    assert!(status.starts_with("Uid: 64001 64001"), "{status}");
 }

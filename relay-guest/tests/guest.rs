@@ -9,20 +9,20 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 
-use nova_proto::hello::{Hello, Kind};
-use nova_proto::icmp::{Echo, LEN, Message};
+use nova_proto::hello::{Hello, HelloKind};
+use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tempfile::TempDir;
 
-use crate::common::{Host, PATIENCE, free_port, read_exact, test_name};
+use crate::common::{Host, TIMEOUT, free_port, read_exact, test_name};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 /// Nobody has it; the test answers for it.
-const FAR: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
-const PAYLOAD_MAX: usize = 1472;
+const REMOTE_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
+const MAX_PAYLOAD_LEN: usize = 1472;
 /// Set in the copy of a test that runs in its guest.
-const APP: &str = "NOVA_TEST_APP";
+const APP_ENV: &str = "NOVA_TEST_APP";
 
 struct Guest {
     dir: TempDir,
@@ -66,35 +66,35 @@ impl Guest {
 }
 
 /// Answers each connection's first line with what its hello said, and tells of the hello and the line.
-fn answer_lines(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
-    let (tell, told) = mpsc::channel();
+fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
+    let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
             let (hello, stream) = host.accept();
             let mut line = String::new();
             BufReader::new(&stream).read_line(&mut line).expect("a line");
             let body = format!("you reached {}\n", hello.target);
-            let answer = match line.starts_with("GET ") {
+            let response = match line.starts_with("GET ") {
                 true => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()),
                 false => body,
             };
-            (&stream).write_all(answer.as_bytes()).expect("written");
-            if tell.send((hello, line)).is_err() {
+            (&stream).write_all(response.as_bytes()).expect("written");
+            if tx.send((hello, line)).is_err() {
                 return;
             }
         }
     });
-    told
+    received
 }
 
-fn said(output: &Output) -> (String, String) {
+fn stdout_stderr(output: &Output) -> (String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (text(&output.stdout), text(&output.stderr))
 }
 
 #[test]
 #[ignore = "interop: needs bash and user namespaces"]
-fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
+fn routes_dependencies_on_shared_low_ports() {
     let script = r#"
         for to in db.t.nova:443 other.t.nova:443 mail.t.nova:25; do
             ip=$(awk -v host="${to%:*}" '$2 == host { print $1 }' "$DIR/hosts")
@@ -102,41 +102,41 @@ fn dependencies_on_one_port_and_below_1024_each_reach_their_own_host() {
             echo "to $to" >&3; read -r answer <&3; echo "$answer"; exec 3>&-
         done"#;
     let guest = Guest::new(&["/bin/bash", "-c", script]);
-    let told = answer_lines(Host::at(&guest.path("host_15001")));
+    let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
     let output = guest.run();
     assert!(output.status.success(), "{output:?}");
     for target in ["db.t.nova:443", "other.t.nova:443", "mail.t.nova:25"] {
-        let (hello, line) = told.recv_timeout(PATIENCE).expect("a connection");
-        assert_eq!((hello.kind, hello.target.as_str()), (Kind::Dependency, target));
+        let (hello, line) = received.recv_timeout(TIMEOUT).expect("a connection");
+        assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Dependency, target));
         assert_eq!(line, format!("to {target}\n"));
-        assert!(said(&output).0.contains(&format!("you reached {target}\n")), "{output:?}");
+        assert!(stdout_stderr(&output).0.contains(&format!("you reached {target}\n")), "{output:?}");
     }
 }
 
 #[test]
 #[ignore = "interop: needs curl and user namespaces"]
-fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
+fn exposes_egress_sockets_in_read_only_dir() {
     let script = r#"
         stat -c '%n %a %F' "$DIR/egress" "$DIR/egress"/*; echo "$NOVA_EGRESS_SOCKET"
         for name in egress.sock db.t.nova_443.sock other.t.nova_443.sock mail.sock; do
             curl -sS --noproxy '*' --max-time 20 --unix-socket "$DIR/egress/$name" "http://localhost/$name" || exit 1
         done"#;
     let guest = Guest::new(&["/bin/sh", "-c", script]);
-    let told = answer_lines(Host::at(&guest.path("host_15001")));
+    let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
     let output = guest.run();
     assert!(output.status.success(), "{output:?}");
-    let (seen, _) = said(&output);
-    let folder = guest.path("egress").display().to_string();
-    assert!(seen.contains(&format!("{folder} 755 directory\n")), "{seen}");
-    assert!(seen.contains(&format!("\n{folder}/egress.sock\n")), "NOVA_EGRESS_SOCKET: {seen}");
+    let (stdout, _) = stdout_stderr(&output);
+    let dir = guest.path("egress").display().to_string();
+    assert!(stdout.contains(&format!("{dir} 755 directory\n")), "{stdout}");
+    assert!(stdout.contains(&format!("\n{dir}/egress.sock\n")), "NOVA_EGRESS_SOCKET: {stdout}");
     for (name, kind, target) in [
-        ("egress.sock", Kind::Unix, "egress.sock"),
-        ("db.t.nova_443.sock", Kind::Dependency, "db.t.nova:443"),
-        ("other.t.nova_443.sock", Kind::Dependency, "other.t.nova:443"),
-        ("mail.sock", Kind::Dependency, "mail.t.nova:25"),
+        ("egress.sock", HelloKind::Unix, "egress.sock"),
+        ("db.t.nova_443.sock", HelloKind::Dependency, "db.t.nova:443"),
+        ("other.t.nova_443.sock", HelloKind::Dependency, "other.t.nova:443"),
+        ("mail.sock", HelloKind::Dependency, "mail.t.nova:25"),
     ] {
-        assert!(seen.contains(&format!("{folder}/{name} 666 socket\n")), "{seen}");
-        let (hello, line) = told.recv_timeout(PATIENCE).expect("a connection");
+        assert!(stdout.contains(&format!("{dir}/{name} 666 socket\n")), "{stdout}");
+        let (hello, line) = received.recv_timeout(TIMEOUT).expect("a connection");
         assert_eq!((hello.kind, hello.target.as_str()), (kind, target));
         assert_eq!(line, format!("GET /{name} HTTP/1.1\r\n"));
     }
@@ -144,22 +144,22 @@ fn egress_sockets_are_open_to_the_app_and_their_folder_is_not() {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn callers_reach_every_bind_address_without_looking_local() {
+fn ingress_uses_non_loopback_source() {
     let addresses = [(Ipv4Addr::UNSPECIFIED, 8001), (WORKLOAD, 8002), (Ipv4Addr::LOCALHOST, 8003)];
-    if std::env::var_os(APP).is_none() {
-        let myself = std::env::current_exe().expect("the test binary").display().to_string();
-        let mut guest = Guest::new(&[&myself, "--exact", &test_name(), "--include-ignored"]);
-        guest.config["env"][APP] = "1".into();
+    if std::env::var_os(APP_ENV).is_none() {
+        let test_binary = std::env::current_exe().expect("the test binary").display().to_string();
+        let mut guest = Guest::new(&[&test_binary, "--exact", &test_name(), "--include-ignored"]);
+        guest.config["env"][APP_ENV] = "1".into();
         guest.config["ingress"] = addresses.iter().map(|(_, port)| json!({"tcp": port})).collect();
         let output = guest.run();
-        return assert!(output.status.success() && said(&output).0.contains("1 passed"), "{output:?}");
+        return assert!(output.status.success() && stdout_stderr(&output).0.contains("1 passed"), "{output:?}");
     }
     // Inside the guest, this process plays both the app and the host.
     let link = PathBuf::from(std::env::var_os("DIR").expect("set")).join("guest_15080");
     for (ip, port) in addresses {
         let app = TcpListener::bind((ip, port)).expect("bound");
         let mut host = UnixStream::connect(&link).expect("the relay listens");
-        let hello = Hello { kind: Kind::Tcp, framed: false, token: [0xa5; 16], target: port.to_string() };
+        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: [0xa5; 16], target: port.to_string() };
         host.write_all(&hello.encode().expect("valid")).expect("written");
         assert_eq!(read_exact(&host, 1), [0], "status for an app on {ip}");
         assert_eq!(app.accept().expect("a caller").1.ip(), Ipv4Addr::new(192, 0, 0, 8));
@@ -170,89 +170,89 @@ fn require_tun() {
     fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").expect("this test needs access to /dev/net/tun");
 }
 
-fn pinging(command: &[&str]) -> Guest {
+fn guest_with_icmp(command: &[&str]) -> Guest {
     let mut guest = Guest::new(command);
     guest.config["icmp"] = true.into();
     guest
 }
 
 /// Answers every ping, twice, and tells of each until the guest is gone.
-fn answer_pings(mut host: Host) -> mpsc::Receiver<Echo> {
-    let (tell, told) = mpsc::channel();
+fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
+    let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
         let (hello, mut stream) = host.accept();
-        assert_eq!((hello.kind, hello.target.as_str()), (Kind::Icmp, ""));
-        let mut bytes = [0; LEN];
+        assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Icmp, ""));
+        let mut bytes = [0; MESSAGE_LEN];
         while stream.read_exact(&mut bytes).is_ok() {
             let Ok(Message::Request(echo)) = Message::parse(bytes) else { panic!("no request: {bytes:?}") };
             let reply = Message::Reply(echo).encode();
             // Also one that nobody waits for.
-            let other = Message::Reply(Echo { id: !echo.id, ..echo }).encode();
-            let _ = stream.write_all(&[other, reply, reply].concat());
-            let _ = tell.send(echo);
+            let unsolicited = Message::Reply(Echo { id: !echo.id, ..echo }).encode();
+            let _ = stream.write_all(&[unsolicited, reply, reply].concat());
+            let _ = tx.send(echo);
         }
     });
-    told
+    received
 }
 
 #[test]
 #[ignore = "root: needs /dev/net/tun"]
-fn an_app_without_privileges_pings_and_gets_its_own_bytes_back() {
-    if std::env::var_os(APP).is_some() {
-        return play_the_app();
+fn unprivileged_app_can_ping() {
+    if std::env::var_os(APP_ENV).is_some() {
+        return run_ping_app();
     }
     require_tun();
-    let myself = std::env::current_exe().expect("the test binary").display().to_string();
-    let mut guest = pinging(&[&myself, "--exact", &test_name(), "--include-ignored", "--nocapture"]);
-    guest.config["env"][APP] = "1".into();
-    let told = answer_pings(Host::at(&guest.path("host_15001")));
+    let test_binary = std::env::current_exe().expect("the test binary").display().to_string();
+    let mut guest = guest_with_icmp(&[&test_binary, "--exact", &test_name(), "--include-ignored", "--nocapture"]);
+    guest.config["env"][APP_ENV] = "1".into();
+    let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
     let output = guest.run();
-    let (seen, errors) = said(&output);
-    assert!(output.status.success() && seen.contains("the app saw all of it"), "{seen}\n{errors}");
-    let echoes: Vec<Echo> = told.iter().collect();
+    let (stdout, stderr) = stdout_stderr(&output);
+    assert!(output.status.success() && stdout.contains("the app saw all of it"), "{stdout}\n{stderr}");
+    let echoes: Vec<Echo> = received.iter().collect();
     let sequences: Vec<u16> = echoes.iter().map(|echo| echo.sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5, 7], "{echoes:?}");
-    assert!(echoes.iter().all(|echo| echo.destination == FAR), "{echoes:?}");
-    assert!(errors.contains("fragment="), "what is dropped is counted: {errors}");
+    assert!(echoes.iter().all(|echo| echo.destination == REMOTE_IP), "{echoes:?}");
+    assert!(stderr.contains("fragment="), "what is dropped is counted: {stderr}");
 }
 
 /// The app of the test above: everything that it does goes on in the guest.
-fn play_the_app() {
+fn run_ping_app() {
     let ping = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).expect("a ping socket");
-    ping.set_read_timeout(Some(PATIENCE)).expect("set");
-    for (sequence, size) in (1..).zip([56, 0, 1, 1400, PAYLOAD_MAX]) {
-        let payload: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
-        send(&ping, FAR, 8, sequence, &payload);
-        assert_eq!(receive(&ping), (FAR, sequence, payload), "{size} bytes");
+    ping.set_read_timeout(Some(TIMEOUT)).expect("set");
+    for (sequence, size) in (1..).zip([56, 0, 1, 1400, MAX_PAYLOAD_LEN]) {
+        let payload: Vec<u8> = (0..size).map(|index| (index % 251) as u8).collect();
+        send_icmp(&ping, REMOTE_IP, 8, sequence, &payload);
+        assert_eq!(receive_reply(&ping), (REMOTE_IP, sequence, payload), "{size} bytes");
     }
     // The kernel makes two packets of it, and the relay takes neither: the next answer is that to the next ping.
-    send(&ping, FAR, 8, 6, &[0; PAYLOAD_MAX + 1]);
-    send(&ping, FAR, 8, 7, b"next");
-    assert_eq!(receive(&ping), (FAR, 7, b"next".to_vec()), "an answer to fragments, or a second one");
-    send(&ping, WORKLOAD, 8, 8, b"myself");
-    assert_eq!(receive(&ping), (WORKLOAD, 8, b"myself".to_vec()), "the guest's own kernel answers");
-    ping.send_to(&[13, 0, 0, 0, 0, 0, 0, 0], &to(FAR, 0)).expect_err("another type than echo");
+    send_icmp(&ping, REMOTE_IP, 8, 6, &[0; MAX_PAYLOAD_LEN + 1]);
+    send_icmp(&ping, REMOTE_IP, 8, 7, b"next");
+    assert_eq!(receive_reply(&ping), (REMOTE_IP, 7, b"next".to_vec()), "an answer to fragments, or a second one");
+    send_icmp(&ping, WORKLOAD, 8, 8, b"myself");
+    assert_eq!(receive_reply(&ping), (WORKLOAD, 8, b"myself".to_vec()), "the guest's own kernel answers");
+    ping.send_to(&[13, 0, 0, 0, 0, 0, 0, 0], &sock_addr(REMOTE_IP, 0)).expect_err("another type than echo");
 
     Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect_err("a raw socket");
-    TcpStream::connect_timeout(&(FAR, 80).into(), PATIENCE).expect_err("TCP has no way out");
+    TcpStream::connect_timeout(&(REMOTE_IP, 80).into(), TIMEOUT).expect_err("TCP has no way out");
     let udp = UdpSocket::bind("0.0.0.0:0").expect("bound");
-    udp.send_to(b"x", (FAR, 53)).expect_err("UDP has no way out");
-    udp.connect((FAR, 1025)).expect("ping of iputils looks for its source like this");
+    udp.send_to(b"x", (REMOTE_IP, 53)).expect_err("UDP has no way out");
+    udp.connect((REMOTE_IP, 1025)).expect("ping of iputils looks for its source like this");
     assert_eq!(udp.local_addr().expect("an address").ip(), WORKLOAD);
     udp.send(b"x").expect("taken by the relay, which drops it");
     println!("the app saw all of it");
 }
 
-fn to(address: Ipv4Addr, port: u16) -> SockAddr {
+fn sock_addr(address: Ipv4Addr, port: u16) -> SockAddr {
     SockAddr::from(SocketAddr::from((address, port)))
 }
 
-fn send(ping: &Socket, address: Ipv4Addr, kind: u8, sequence: u16, payload: &[u8]) {
+fn send_icmp(ping: &Socket, address: Ipv4Addr, kind: u8, sequence: u16, payload: &[u8]) {
     let [high, low] = sequence.to_be_bytes();
-    ping.send_to(&[&[kind, 0, 0, 0, 0, 0, high, low], payload].concat(), &to(address, 0)).expect("sent");
+    ping.send_to(&[&[kind, 0, 0, 0, 0, 0, high, low], payload].concat(), &sock_addr(address, 0)).expect("sent");
 }
 
-fn receive(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
+fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
     let peer = ping.peek_sender().expect("an answer").as_socket().expect("an address").ip();
     let IpAddr::V4(peer) = peer else { panic!("{peer}") };
     let mut message = vec![0; 2048];
@@ -263,33 +263,33 @@ fn receive(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 
 #[test]
 #[ignore = "root: needs /dev/net/tun and ping"]
-fn the_ping_program_of_this_machine_works_in_a_guest() {
+fn system_ping_works_in_guest() {
     Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
     require_tun();
     // A copy has no file capabilities, with which no program starts in a guest.
     // All three at once: after its last ping it waits no longer than its interval once it has had an answer.
     let script = "cp \"$(command -v ping)\" \"$DIR\" && exec \"$DIR/ping\" -c 3 -l 3 -i 20 -W 20 -s 1400 198.51.100.7";
-    let guest = pinging(&["/bin/sh", "-c", script]);
-    let told = answer_pings(Host::at(&guest.path("host_15001")));
+    let guest = guest_with_icmp(&["/bin/sh", "-c", script]);
+    let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
     let output = guest.run();
-    let (seen, errors) = said(&output);
-    assert!(output.status.success() && seen.contains("3 received"), "{seen}\n{errors}");
-    assert_eq!(told.iter().count(), 3);
+    let (stdout, stderr) = stdout_stderr(&output);
+    assert!(output.status.success() && stdout.contains("3 received"), "{stdout}\n{stderr}");
+    assert_eq!(received.iter().count(), 3);
 }
 
 #[test]
 #[ignore = "root: needs /dev/net/tun"]
-fn a_guest_without_tun_devices_says_what_it_needs() {
-    let guest = pinging(&["/bin/true"]);
+fn reports_missing_tun_device() {
+    let guest = guest_with_icmp(&["/bin/true"]);
     fs::write(guest.path("guest.json"), guest.config.to_string()).expect("written");
     fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).expect("chmod");
-    let hide = "mount -t tmpfs none /dev/net && exec \"$0\" --config \"$1\"";
+    let hide_tun = "mount -t tmpfs none /dev/net && exec \"$0\" --config \"$1\"";
     let output = Command::new("unshare")
-        .args(["-Urnm", "sh", "-c", hide, env!("CARGO_BIN_EXE_nova-init")])
+        .args(["-Urnm", "sh", "-c", hide_tun, env!("CARGO_BIN_EXE_nova-init")])
         .arg(guest.path("guest.json"))
         .output()
         .expect("unshare must start");
-    let (_, errors) = said(&output);
-    assert_eq!(output.status.code(), Some(78), "{errors}");
-    assert!(errors.contains("CONFIG_TUN") && errors.contains("icmp to false"), "{errors}");
+    let (_, stderr) = stdout_stderr(&output);
+    assert_eq!(output.status.code(), Some(78), "{stderr}");
+    assert!(stderr.contains("CONFIG_TUN") && stderr.contains("icmp to false"), "{stderr}");
 }

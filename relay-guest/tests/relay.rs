@@ -6,20 +6,20 @@ use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nova_proto::hello::{HEAD_LEN, Hello, Kind};
-use nova_relay::config::Ingress;
+use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
+use nova_relay::config::IngressTarget;
 
-use crate::common::{FIN, Guest, PATIENCE, RST, TOKEN, data, eventually, free_port, read_exact, read_to_end};
+use crate::common::{FIN, Guest, TIMEOUT, RST, TOKEN, data_record, eventually, free_port, read_exact, read_to_end};
 
-fn reset(stream: &TcpStream) {
+fn reset_on_close(stream: &TcpStream) {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).expect("linger");
 }
 
 #[test]
-fn a_wrong_token_is_denied_whatever_it_asks_for() {
+fn denies_wrong_token() {
     let (guest, _host) = Guest::started(true);
     for target in [guest.app_port().to_string(), "1".into()] {
-        let (status, stream) = guest.dial_target(Kind::Tcp, &target, [0; 16]);
+        let (status, stream) = guest.dial_target(HelloKind::Tcp, &target, [0; 16]);
         assert_eq!(status, 3);
         assert_eq!(read_to_end(stream), b"");
     }
@@ -28,75 +28,75 @@ fn a_wrong_token_is_denied_whatever_it_asks_for() {
 }
 
 #[test]
-fn kinds_that_only_a_guest_sends_are_denied() {
+fn denies_guest_only_hello_kinds() {
     let (guest, _host) = Guest::started(true);
-    for (kind, target) in [(Kind::Proxy, ""), (Kind::Dependency, "a:1"), (Kind::Presence, ""), (Kind::Icmp, "")] {
+    for (kind, target) in [(HelloKind::Proxy, ""), (HelloKind::Dependency, "a:1"), (HelloKind::Presence, ""), (HelloKind::Icmp, "")] {
         assert_eq!(guest.dial_target(kind, target, TOKEN).0, 3, "{kind:?}");
     }
 }
 
 #[test]
-fn targets_that_are_not_declared_are_absent_however_they_are_spelt() {
+fn reports_undeclared_targets_as_absent() {
     let (guest, _host) = Guest::started(true);
     let port = guest.app_port();
     let proxy = guest.config.proxy_port.to_string();
     for target in ["1", &format!("0{port}"), &format!("+{port}"), &format!("127.0.0.1:{port}"), &proxy, "app.sock"] {
-        assert_eq!(guest.dial_target(Kind::Tcp, target, TOKEN).0, 2, "{target}");
+        assert_eq!(guest.dial_target(HelloKind::Tcp, target, TOKEN).0, 2, "{target}");
     }
     for target in ["other.sock", "../app.sock", "./app.sock", "guest_15080"] {
-        assert_eq!(guest.dial_target(Kind::Socket, target, TOKEN).0, 2, "{target}");
+        assert_eq!(guest.dial_target(HelloKind::Socket, target, TOKEN).0, 2, "{target}");
     }
 }
 
 #[test]
-fn an_app_that_refuses_is_told_from_one_that_is_absent() {
-    let closed = free_port();
-    let mut guest = Guest::new(true, |config| config.ingress.push(Ingress::Tcp(closed)));
+fn reports_refused_connection() {
+    let closed_port = free_port();
+    let mut guest = Guest::new(true, |config| config.ingress.push(IngressTarget::Tcp(closed_port)));
     guest.start();
-    assert_eq!(guest.dial_target(Kind::Tcp, &closed.to_string(), TOKEN).0, 1);
-    assert_eq!(guest.dial_target(Kind::Socket, "app.sock", TOKEN).0, 1);
+    assert_eq!(guest.dial_target(HelloKind::Tcp, &closed_port.to_string(), TOKEN).0, 1);
+    assert_eq!(guest.dial_target(HelloKind::Socket, "app.sock", TOKEN).0, 1);
 }
 
 #[test]
-fn an_app_that_does_not_accept_in_time_is_told_from_one_that_refuses() {
+fn reports_connect_timeout() {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
     socket.bind(&std::net::SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).expect("bind");
     socket.listen(0).expect("listen");
     let address = socket.local_addr().expect("address").as_socket().expect("address");
     // Whoever finds no room in the queue goes on asking, so it stays full.
     let dial = |_| {
-        let waiting = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
-        waiting.set_nonblocking(true).expect("nonblocking");
-        let _ = waiting.connect(&address.into());
-        waiting
+        let client = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("socket");
+        client.set_nonblocking(true).expect("nonblocking");
+        let _ = client.connect(&address.into());
+        client
     };
-    let _queue_is_full: Vec<_> = (0..10).map(dial).collect();
-    let mut guest = Guest::new(true, |config| config.ingress.push(Ingress::Tcp(address.port())));
+    let _backlog: Vec<_> = (0..10).map(dial).collect();
+    let mut guest = Guest::new(true, |config| config.ingress.push(IngressTarget::Tcp(address.port())));
     guest.start();
-    assert_eq!(guest.dial_target(Kind::Tcp, &address.port().to_string(), TOKEN).0, 4);
+    assert_eq!(guest.dial_target(HelloKind::Tcp, &address.port().to_string(), TOKEN).0, 4);
 }
 
 #[test]
-fn garbage_instead_of_a_hello_is_closed_without_an_answer() {
+fn closes_silently_on_malformed_hello() {
     let (guest, _host) = Guest::started(true);
-    let valid = Hello { kind: Kind::Tcp, framed: true, token: TOKEN, target: "80".into() }.encode().expect("valid");
-    let broken = |at: usize, byte: u8| {
+    let valid = Hello { kind: HelloKind::Tcp, framed: true, token: TOKEN, target: "80".into() }.encode().expect("valid");
+    let corrupt = |index: usize, byte: u8| {
         let mut bytes = valid.clone();
-        bytes[at] = byte;
+        bytes[index] = byte;
         bytes
     };
-    for hello in [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), broken(4, 9), broken(6, 0x80), broken(24, b'\n')] {
+    for hello in [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), corrupt(4, 9), corrupt(6, 0x80), corrupt(24, b'\n')] {
         let mut stream = guest.dial();
         stream.write_all(&hello).expect("write");
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // A close with unread bytes is a reset on a Unix socket; both are fine, an answer is not.
-        let _ = stream.read_to_end(&mut answer);
-        assert_eq!(answer, b"", "{hello:?}");
+        let _ = stream.read_to_end(&mut response);
+        assert_eq!(response, b"", "{hello:?}");
     }
 }
 
 #[test]
-fn a_hello_that_never_ends_is_closed_within_its_deadline() {
+fn times_out_incomplete_hello() {
     let (guest, _host) = Guest::started(true);
     let start = Instant::now();
     let mut streams: Vec<_> = (0..20).map(|_| guest.dial()).collect();
@@ -106,49 +106,49 @@ fn a_hello_that_never_ends_is_closed_within_its_deadline() {
     for stream in streams {
         assert_eq!(read_to_end(stream), b"");
     }
-    assert!(start.elapsed() < PATIENCE, "one after the other: {:?}", start.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "one after the other: {:?}", start.elapsed());
 }
 
 #[test]
-fn without_a_supervisor_the_app_is_reset_at_once() {
+fn resets_app_without_supervisor() {
     let mut guest = Guest::new(true, |_| ());
     guest.start();
     // It may come before we have looked at the connection.
     let read = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port)).and_then(|mut app| {
-        app.set_read_timeout(Some(PATIENCE))?;
+        app.set_read_timeout(Some(TIMEOUT))?;
         app.read(&mut [0; 1])
     });
     assert_eq!(read.expect_err("reset").kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]
-fn the_hello_of_each_kind_is_exact() {
+fn sends_exact_hello_bytes() {
     for framed in [false, true] {
         let (guest, mut host) = Guest::started(framed);
         let flags = u8::from(framed);
-        let (presence, _open) = host.accept_bytes(HEAD_LEN);
+        let (presence, _open) = host.accept_bytes(HEADER_LEN);
         assert_eq!(presence, [&b"NOVR\x01\x05"[..], &[flags, 0], &TOKEN].concat());
         let _app = guest.dial_proxy();
-        let (proxy, _open) = host.accept_bytes(HEAD_LEN);
+        let (proxy, _open) = host.accept_bytes(HEADER_LEN);
         assert_eq!(proxy, [&b"NOVR\x01\x01"[..], &[flags, 0], &TOKEN].concat());
         let port = guest.config.dependencies[0].port;
         let target = format!("db.t.nova:{port}");
         let _app = guest.dial_app_side(Ipv4Addr::new(127, 0, 1, 1), port);
-        let (dependency, _open) = host.accept_bytes(HEAD_LEN + target.len());
+        let (dependency, _open) = host.accept_bytes(HEADER_LEN + target.len());
         let len = u8::try_from(target.len()).expect("short");
         assert_eq!(dependency, [&b"NOVR\x01\x02"[..], &[flags, len], &TOKEN, target.as_bytes()].concat());
     }
 }
 
 #[test]
-fn a_server_that_speaks_first_is_heard() {
+fn relays_server_first_protocols() {
     let (guest, mut host) = Guest::started(true);
     let (app, mut supervisor) = guest.egress(&mut host);
-    supervisor.write_all(&data(b"220 hello\r\n")).expect("write");
+    supervisor.write_all(&data_record(b"220 hello\r\n")).expect("write");
     assert_eq!(read_exact(&app, 11), b"220 hello\r\n");
     let (supervisor, mut app) = guest.ingress();
     app.write_all(b"220 hello\r\n").expect("write");
-    assert_eq!(read_exact(&supervisor, 14), data(b"220 hello\r\n"));
+    assert_eq!(read_exact(&supervisor, 14), data_record(b"220 hello\r\n"));
 
     let (guest, mut host) = Guest::started(false);
     let (app, mut supervisor) = guest.egress(&mut host);
@@ -157,26 +157,26 @@ fn a_server_that_speaks_first_is_heard() {
 }
 
 #[test]
-fn half_close_is_carried_in_both_directions_with_records() {
+fn propagates_half_close_framed() {
     let (guest, mut host) = Guest::started(true);
     let (mut app, mut supervisor) = guest.egress(&mut host);
     app.write_all(b"ask").expect("write");
     app.shutdown(Shutdown::Write).expect("shutdown");
-    assert_eq!(read_exact(&supervisor, 9), [&data(b"ask"), FIN].concat());
-    supervisor.write_all(&[&data(b"answer"), FIN].concat()).expect("write");
+    assert_eq!(read_exact(&supervisor, 9), [&data_record(b"ask"), FIN].concat());
+    supervisor.write_all(&[&data_record(b"answer"), FIN].concat()).expect("write");
     assert_eq!(read_to_end(&app), b"answer");
     assert_eq!(read_to_end(&supervisor), b"");
 
     let (mut supervisor, mut app) = guest.ingress();
-    supervisor.write_all(&[&data(b"ask"), FIN].concat()).expect("write");
+    supervisor.write_all(&[&data_record(b"ask"), FIN].concat()).expect("write");
     assert_eq!(read_to_end(&app), b"ask");
     app.write_all(b"answer").expect("write");
     drop(app);
-    assert_eq!(read_to_end(&supervisor), [&data(b"answer"), FIN].concat());
+    assert_eq!(read_to_end(&supervisor), [&data_record(b"answer"), FIN].concat());
 }
 
 #[test]
-fn half_close_is_carried_in_both_directions_without_records() {
+fn propagates_half_close_unframed() {
     let (guest, mut host) = Guest::started(false);
     let (mut app, mut supervisor) = guest.egress(&mut host);
     app.write_all(b"ask").expect("write");
@@ -196,30 +196,30 @@ fn half_close_is_carried_in_both_directions_without_records() {
 }
 
 #[test]
-fn a_reset_is_never_carried_as_an_end() {
+fn propagates_reset_as_reset() {
     let (guest, mut host) = Guest::started(true);
     let (app, supervisor) = guest.egress(&mut host);
-    reset(&app);
+    reset_on_close(&app);
     drop(app);
     assert_eq!(read_to_end(&supervisor), RST);
 
-    for last_words in [RST, b"", b"\x07\x00\x00", b"\x00\x00"] {
+    for final_bytes in [RST, b"", b"\x07\x00\x00", b"\x00\x00"] {
         let (mut supervisor, app) = guest.ingress();
-        supervisor.write_all(last_words).expect("write");
+        supervisor.write_all(final_bytes).expect("write");
         drop(supervisor);
         let error = (&app).read(&mut [0; 1]).expect_err("the app must not read an end");
-        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{last_words:?}");
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{final_bytes:?}");
     }
 }
 
 #[test]
-fn large_bodies_arrive_whole_in_both_directions_at_once() {
+fn relays_large_bodies_full_duplex() {
     for framed in [false, true] {
         let (guest, mut host) = Guest::started(framed);
         let (app, supervisor) = guest.egress(&mut host);
         let body: Vec<u8> = (0..3_000_000_u32).map(|index| (index % 251) as u8).collect();
         let wire: Vec<u8> = match framed {
-            true => body.chunks(60_000).flat_map(data).chain(FIN.iter().copied()).collect(),
+            true => body.chunks(60_000).flat_map(data_record).chain(FIN.iter().copied()).collect(),
             false => body.clone(),
         };
         std::thread::scope(|scope| {
@@ -234,13 +234,13 @@ fn large_bodies_arrive_whole_in_both_directions_at_once() {
             let received = scope.spawn(|| read_to_end(&supervisor));
             assert!(read_to_end(&app) == body, "host to app, framed {framed}");
             let received = received.join().expect("thread");
-            let received = if framed { unwrap_records(&received) } else { received };
+            let received = if framed { decode_records(&received) } else { received };
             assert!(received == body, "app to host, framed {framed}");
         });
     }
 }
 
-fn unwrap_records(mut wire: &[u8]) -> Vec<u8> {
+fn decode_records(mut wire: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     while let [0, high, low, rest @ ..] = wire {
         let len = usize::from(u16::from_be_bytes([*high, *low]));
@@ -252,82 +252,82 @@ fn unwrap_records(mut wire: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn an_ingress_socket_is_reached_by_name() {
+fn dials_ingress_socket_by_name() {
     let (guest, _host) = Guest::started(true);
     let app = UnixListener::bind(guest.path("app.sock")).expect("bind");
-    let (status, mut supervisor) = guest.dial_target(Kind::Socket, "app.sock", TOKEN);
+    let (status, mut supervisor) = guest.dial_target(HelloKind::Socket, "app.sock", TOKEN);
     assert_eq!(status, 0);
     let (stream, _) = app.accept().expect("accept");
-    supervisor.write_all(&[&data(b"hi"), FIN].concat()).expect("write");
+    supervisor.write_all(&[&data_record(b"hi"), FIN].concat()).expect("write");
     assert_eq!(read_to_end(stream), b"hi");
 }
 
 #[test]
-fn of_a_thousand_connections_those_above_the_bound_wait_and_the_host_still_gets_in() {
+fn queues_egress_without_starving_ingress() {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("limit");
     setrlimit(Resource::RLIMIT_NOFILE, hard.min(4096), hard).expect("limit");
     let mut guest = Guest::new(true, |config| config.max_connections = 200);
     let mut host = guest.host(15001);
     guest.start();
-    let (_presence, _open) = host.accept_bytes(HEAD_LEN);
+    let (_presence, _open) = host.accept_bytes(HEADER_LEN);
 
-    let mut app: Vec<TcpStream> = (0..1000).map(|_| guest.dial_proxy()).collect();
+    let mut apps: Vec<TcpStream> = (0..1000).map(|_| guest.dial_proxy()).collect();
     // 200 less the host's share of a quarter, 50.
-    let mut carried: Vec<_> = (0..150).map(|_| host.accept().1).collect();
+    let mut relayed: Vec<_> = (0..150).map(|_| host.accept().1).collect();
     host.listener().set_nonblocking(true).expect("nonblocking");
     assert_eq!(host.listener().accept().expect_err("no more").kind(), ErrorKind::WouldBlock);
     host.listener().set_nonblocking(false).expect("blocking");
-    let _still = guest.ingress();
+    let _ingress = guest.ingress();
 
     // Whoever the host lets go makes room for the next one, until all have had their turn.
     for _ in 150..1000 {
-        drop(carried.remove(0));
-        carried.push(host.accept().1);
+        drop(relayed.remove(0));
+        relayed.push(host.accept().1);
     }
-    app.iter().for_each(|stream| stream.set_nonblocking(true).expect("nonblocking"));
+    apps.iter().for_each(|stream| stream.set_nonblocking(true).expect("nonblocking"));
     eventually("the last 150 are still open", || {
-        app.retain(|stream| stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
-        (app.len() == 150).then_some(())
+        apps.retain(|stream| stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
+        (apps.len() == 150).then_some(())
     });
 }
 
 #[test]
-fn a_connection_goes_to_the_instance_that_answers() {
+fn fails_over_between_instances() {
     let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
     let mut second = guest.host(15002);
     guest.start();
     let (app, mut supervisor) = guest.egress(&mut second);
-    supervisor.write_all(&data(b"B")).expect("write");
+    supervisor.write_all(&data_record(b"B")).expect("write");
     assert_eq!(read_exact(&app, 1), b"B");
 
     let mut first = guest.host(15001);
-    let (_presence, _open) = first.accept_bytes(HEAD_LEN);
+    let (_presence, _open) = first.accept_bytes(HEADER_LEN);
     drop(second);
     std::fs::remove_file(guest.path("host_15002")).expect("remove");
     let (app, mut supervisor) = guest.egress(&mut first);
-    supervisor.write_all(&data(b"A")).expect("write");
+    supervisor.write_all(&data_record(b"A")).expect("write");
     assert_eq!(read_exact(&app, 1), b"A");
 }
 
 #[test]
-fn an_instance_that_only_seems_to_be_there_comes_last() {
+fn deprioritizes_dead_instance() {
     let mut guest = Guest::new(true, |config| config.host_ports = vec![15001, 15002]);
-    let hollow = guest.host(15001);
+    let dead_instance = guest.host(15001);
     // A muxer with nobody behind it: accepts and closes.
     let _closer = std::thread::spawn(move || {
-        while let Ok(stream) = hollow.listener().accept() {
+        while let Ok(stream) = dead_instance.listener().accept() {
             drop(stream)
         }
     });
     let mut second = guest.host(15002);
     guest.start();
-    let (_presence, _open) = second.accept_bytes(HEAD_LEN);
+    let (_presence, _open) = second.accept_bytes(HEADER_LEN);
     second.listener().set_nonblocking(true).expect("nonblocking");
     eventually("a connection reaches the live instance", || {
         // It may be reset before we have looked at it.
         let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
-        let until = Instant::now() + Duration::from_millis(100);
-        while Instant::now() < until {
+        let deadline = Instant::now() + Duration::from_millis(100);
+        while Instant::now() < deadline {
             if second.listener().accept().is_ok() {
                 return Some(());
             }
@@ -337,17 +337,17 @@ fn an_instance_that_only_seems_to_be_there_comes_last() {
 }
 
 #[test]
-fn presence_comes_back_when_the_supervisor_does() {
+fn reconnects_presence() {
     let (guest, mut host) = Guest::started(true);
-    let (hello, first) = host.accept_bytes(HEAD_LEN);
+    let (hello, first) = host.accept_bytes(HEADER_LEN);
     drop(first);
-    let (again, _open) = host.accept_bytes(HEAD_LEN);
-    assert_eq!(hello, again);
+    let (reconnect_hello, _open) = host.accept_bytes(HEADER_LEN);
+    assert_eq!(hello, reconnect_hello);
     drop(guest);
 }
 
 #[test]
-fn a_configuration_with_mistakes_is_refused_with_all_of_them() {
+fn reports_all_config_errors() {
     let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
     drop(port);
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_nova-relay"))

@@ -8,12 +8,12 @@ use std::process::{Child, Command, Output, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_proto::push::{ANSWER_HEAD_LEN, Answer, MAX, encode_head};
+use nova_proto::push::{RESPONSE_HEADER_LEN, PushResponse, MAX_CONFIG_LEN, encode_header};
 use nova_relay::init::config::GuestConfig;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{PATIENCE, eventually, free_port};
+use crate::common::{TIMEOUT, eventually, free_port};
 
 struct Service {
     dir: TempDir,
@@ -56,24 +56,24 @@ impl Service {
     fn dial(&self) -> UnixStream {
         let stream = UnixStream::connect(self.path("push")).expect("it listens");
         // Longer than any answer takes.
-        stream.set_read_timeout(Some(PATIENCE * 2)).expect("timeout");
+        stream.set_read_timeout(Some(TIMEOUT * 2)).expect("timeout");
         stream
     }
 
-    fn push(&self, config: &Value) -> Answer {
+    fn push(&self, config: &Value) -> PushResponse {
         let (mut stream, text) = (self.dial(), config.to_string());
-        stream.write_all(&encode_head(text.len()).expect("it fits")).expect("head");
+        stream.write_all(&encode_header(text.len()).expect("it fits")).expect("head");
         stream.write_all(text.as_bytes()).expect("text");
-        answer(stream)
+        read_response(stream)
     }
 
-    fn relay(&self) -> Option<u32> {
+    fn relay_pid(&self) -> Option<u32> {
         let pid = self.pid();
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
         children.split_whitespace().next()?.parse().ok()
     }
 
-    fn end(mut self) -> Output {
+    fn wait(mut self) -> Output {
         self.init.take().expect("runs").wait_with_output().expect("output")
     }
 }
@@ -88,117 +88,117 @@ impl Drop for Service {
     }
 }
 
-fn answer(mut stream: UnixStream) -> Answer {
-    let mut head = [0; ANSWER_HEAD_LEN];
+fn read_response(mut stream: UnixStream) -> PushResponse {
+    let mut head = [0; RESPONSE_HEADER_LEN];
     stream.read_exact(&mut head).expect("an answer");
-    let head = Answer::parse_head(head).expect("an answer");
+    let head = PushResponse::parse_header(head).expect("an answer");
     let mut text = vec![0; head.text_len];
     stream.read_exact(&mut text).expect("its text");
     head.with_text(&text)
 }
 
-fn refusal(answer: Answer) -> String {
-    match answer {
-        Answer::Refused(why) => why,
+fn rejection_message(response: PushResponse) -> String {
+    match response {
+        PushResponse::Rejected(message) => message,
         other => unreachable!("{other:?}"),
     }
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn the_first_configuration_is_served_and_the_second_pusher_learns_that_he_was_not_the_first() {
+fn accepts_only_first_config() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), Answer::Ready);
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
     assert!(service.path("guest_15080").exists(), "the relay listens before anybody hears that it is ready");
-    let own = json!({"workload": "somebody-else"});
-    assert_eq!(service.push(&own), Answer::Taken);
-    assert_eq!(service.push(&service.config()), Answer::Taken);
+    let other_config = json!({"workload": "somebody-else"});
+    assert_eq!(service.push(&other_config), PushResponse::AlreadyConfigured);
+    assert_eq!(service.push(&service.config()), PushResponse::AlreadyConfigured);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_connection_without_a_byte_and_one_that_is_cut_are_no_configuration() {
+fn ignores_empty_and_truncated_pushes() {
     let service = Service::start();
     drop(service.dial());
-    let mut cut = service.dial();
-    cut.write_all(&encode_head(1000).expect("it fits")).expect("head");
-    cut.write_all(b"{\"workload\":").expect("a part");
-    drop(cut);
-    assert_eq!(service.push(&service.config()), Answer::Ready);
+    let mut truncated = service.dial();
+    truncated.write_all(&encode_header(1000).expect("it fits")).expect("head");
+    truncated.write_all(b"{\"workload\":").expect("a part");
+    drop(truncated);
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_mistake_comes_back_as_text_and_the_next_configuration_may_be_right() {
+fn accepts_retry_after_invalid_config() {
     let service = Service::start();
     let mut config = service.config();
     config["boot_token"] = json!("short");
     config["relay_uid"] = json!(0);
-    assert!(refusal(service.push(&config)).contains("boot_token must be 32 hex digits"));
+    assert!(rejection_message(service.push(&config)).contains("boot_token must be 32 hex digits"));
     config["boot_token"] = json!("a5".repeat(16));
-    assert!(refusal(service.push(&config)).contains("relay_uid is 0"));
-    let mut first = service.config();
-    first["is_guest_init"] = json!(true);
-    first["command"] = json!(["/bin/true"]);
-    first["relay_uid"] = json!(1);
-    first["app_uid"] = json!(2);
-    assert!(refusal(service.push(&first)).contains("is_guest_init is true"));
-    assert_eq!(service.push(&service.config()), Answer::Ready);
+    assert!(rejection_message(service.push(&config)).contains("relay_uid is 0"));
+    let mut guest_init = service.config();
+    guest_init["is_guest_init"] = json!(true);
+    guest_init["command"] = json!(["/bin/true"]);
+    guest_init["relay_uid"] = json!(1);
+    guest_init["app_uid"] = json!(2);
+    assert!(rejection_message(service.push(&guest_init)).contains("is_guest_init is true"));
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_configuration_that_is_too_long_is_refused_before_it_is_read() {
+fn rejects_oversized_config_by_header() {
     let service = Service::start();
     let mut stream = service.dial();
-    let length = u32::try_from(MAX + 1).expect("a length");
+    let length = u32::try_from(MAX_CONFIG_LEN + 1).expect("a length");
     stream.write_all(&length.to_be_bytes()).expect("head");
-    assert!(refusal(answer(stream)).contains("1 to 1048576 bytes"));
-    assert_eq!(service.push(&service.config()), Answer::Ready);
+    assert!(rejection_message(read_response(stream)).contains("1 to 1048576 bytes"));
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_service_ends_with_its_relay() {
+fn exits_when_relay_dies() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), Answer::Ready);
-    let relay = eventually("the relay runs", || service.relay());
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    let relay = eventually("the relay runs", || service.relay_pid());
     kill(Pid::from_raw(relay.cast_signed()), Signal::SIGKILL).expect("kill");
-    let output = service.end();
+    let output = service.wait();
     assert_eq!(output.status.code(), Some(70), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("relay ended with code 137"), "{output:?}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_service_that_is_told_to_stop_ends_well_and_takes_its_relay_along() {
+fn stops_relay_and_exits_on_sigterm() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), Answer::Ready);
-    let relay = eventually("the relay runs", || service.relay());
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    let relay = eventually("the relay runs", || service.relay_pid());
     kill(Pid::from_raw(service.pid().cast_signed()), Signal::SIGTERM).expect("kill");
-    let output = service.end();
+    let output = service.wait();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert!(!PathBuf::from(format!("/proc/{relay}")).exists(), "the relay outlived it");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_relay_that_is_not_ready_in_the_configured_time_is_told_and_ends_the_guest() {
+fn exits_on_relay_ready_timeout() {
     let service = Service::start();
-    let slow = service.path("slow");
+    let slow_relay = service.path("slow");
     // By a program of its own: a file that this process has open for writing could not be started.
     let write = "printf '#!/bin/sh\\nexec sleep 1000\\n' > \"$0\" && chmod 755 \"$0\"";
-    assert!(Command::new("sh").args(["-c", write]).arg(&slow).status().expect("sh").success());
+    assert!(Command::new("sh").args(["-c", write]).arg(&slow_relay).status().expect("sh").success());
     let mut config = service.config();
-    config["relay"] = json!(slow);
+    config["relay"] = json!(slow_relay);
     config["ready_timeout_s"] = json!(1);
-    let why = refusal(service.push(&config));
-    assert!(why.contains("the relay was not ready within 1 s"), "{why}");
-    assert_eq!(service.end().status.code(), Some(78));
+    let message = rejection_message(service.push(&config));
+    assert!(message.contains("the relay was not ready within 1 s"), "{message}");
+    assert_eq!(service.wait().status.code(), Some(78));
 }
 
 #[test]
-fn the_configuration_of_the_document_is_that_of_a_service() {
+fn documented_kata_config_is_service() {
     let document = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs").join("kata.md");
     let text = fs::read_to_string(&document).expect("the document");
     let example = text.split("```json\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
@@ -208,10 +208,10 @@ fn the_configuration_of_the_document_is_that_of_a_service() {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn the_token_is_in_no_command_line_and_no_environment() {
+fn does_not_leak_boot_token() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), Answer::Ready);
-    let relay = eventually("the relay runs", || service.relay());
+    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    let relay = eventually("the relay runs", || service.relay_pid());
     for pid in [service.pid(), relay] {
         for file in ["cmdline", "environ"] {
             // The relay's environment is closed even to us.

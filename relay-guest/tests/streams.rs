@@ -5,21 +5,21 @@ use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use nova_proto::hello::Kind;
+use nova_proto::hello::HelloKind;
 
-use crate::common::{FIN, Guest, RST, TOKEN, data, read_exact, read_to_end};
+use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
 
 const MEBIBYTE: usize = 1 << 20;
 /// More than the host's socket holds, and less than that, the relay and the relay's socket hold together.
-const ROOM: usize = 256 * 1024;
+const BUFFERED_LEN: usize = 256 * 1024;
 
 fn pattern(length: usize) -> Vec<u8> {
-    (0..length).map(|at| (at % 251) as u8).collect()
+    (0..length).map(|index| (index % 251) as u8).collect()
 }
 
 /// As records, with the end.
-fn records(body: &[u8]) -> Vec<u8> {
-    body.chunks(60_000).flat_map(data).chain(FIN.iter().copied()).collect()
+fn encode_records(body: &[u8]) -> Vec<u8> {
+    body.chunks(60_000).flat_map(data_record).chain(FIN.iter().copied()).collect()
 }
 
 /// Everything up to the end, out of its records.
@@ -38,69 +38,69 @@ fn read_records(mut stream: &UnixStream) -> Vec<u8> {
 }
 
 #[test]
-fn an_answer_that_starts_after_the_end_of_the_request_arrives_whole() {
-    let answer = pattern(MEBIBYTE);
+fn delivers_response_after_half_close() {
+    let response = pattern(MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
 
     let (mut app, mut supervisor) = guest.egress(&mut host);
     app.write_all(b"ten bytes!").expect("written");
     app.shutdown(Shutdown::Write).expect("half closed");
     assert_eq!(read_records(&supervisor), b"ten bytes!");
-    let wire = records(&answer);
+    let wire = encode_records(&response);
     std::thread::scope(|scope| {
         scope.spawn(|| supervisor.write_all(&wire).expect("written"));
-        assert!(read_to_end(&app) == answer, "out of the guest");
+        assert!(read_to_end(&app) == response, "out of the guest");
     });
 
     let (mut supervisor, mut app) = guest.ingress();
-    supervisor.write_all(&[&data(b"ten bytes!"), FIN].concat()).expect("written");
+    supervisor.write_all(&[&data_record(b"ten bytes!"), FIN].concat()).expect("written");
     assert_eq!(read_to_end(&app), b"ten bytes!");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            app.write_all(&answer).expect("written");
+            app.write_all(&response).expect("written");
             app.shutdown(Shutdown::Both).expect("closed");
         });
-        assert!(read_records(&supervisor) == answer, "into the guest");
+        assert!(read_records(&supervisor) == response, "into the guest");
     });
 }
 
 #[test]
-fn connections_that_both_sides_close_at_once_take_no_later_one_with_them() {
+fn simultaneous_close_spares_later_streams() {
     let (guest, mut host) = Guest::started(true);
-    for number in 0..3000 {
+    for index in 0..3000 {
         let (mut app, mut supervisor) = guest.egress(&mut host);
         app.write_all(b"a").expect("written");
-        assert_eq!(read_exact(&supervisor, 4), data(b"a"), "connection {number}");
-        supervisor.write_all(&data(b"b")).expect("written");
-        assert_eq!(read_exact(&app, 1), b"b", "connection {number}");
+        assert_eq!(read_exact(&supervisor, 4), data_record(b"a"), "connection {index}");
+        supervisor.write_all(&data_record(b"b")).expect("written");
+        assert_eq!(read_exact(&app, 1), b"b", "connection {index}");
         drop((app, supervisor));
     }
 }
 
 #[test]
-fn an_answer_arrives_whole_although_its_reader_says_more_than_anybody_wants() {
-    let answer = pattern(MEBIBYTE);
+fn delivers_response_despite_unread_data() {
+    let response = pattern(MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
     // The host has ended its side in good order and is gone; the app still talks.
     let (mut app, supervisor) = guest.egress(&mut host);
     app.write_all(b"ask").expect("written");
-    assert_eq!(read_exact(&supervisor, 6), data(b"ask"));
-    let wire = records(&answer);
-    let sent = std::thread::spawn(move || {
+    assert_eq!(read_exact(&supervisor, 6), data_record(b"ask"));
+    let wire = encode_records(&response);
+    let sender = std::thread::spawn(move || {
         let mut supervisor = supervisor;
         supervisor.write_all(&wire).expect("written");
     });
-    assert!(read_slowly_and_talk(&mut app) == answer, "out of the guest");
-    sent.join().expect("no panic");
+    assert!(read_slowly_while_writing(&mut app) == response, "out of the guest");
+    sender.join().expect("no panic");
 
     // The same the other way round: the app has answered and is gone. What had not left its own kernel by then would be lost, so
     // the answer is one for which there is room on the way.
-    let answer = pattern(ROOM);
+    let response = pattern(BUFFERED_LEN);
     let (mut supervisor, app) = guest.ingress();
-    supervisor.write_all(&data(b"ask")).expect("written");
+    supervisor.write_all(&data_record(b"ask")).expect("written");
     assert_eq!(read_exact(&app, 3), b"ask");
-    let body = answer.clone();
-    let sent = std::thread::spawn(move || {
+    let body = response.clone();
+    let sender = std::thread::spawn(move || {
         let mut app = app;
         app.write_all(&body).expect("written");
         app.shutdown(Shutdown::Write).expect("half closed");
@@ -108,16 +108,16 @@ fn an_answer_arrives_whole_although_its_reader_says_more_than_anybody_wants() {
             std::thread::sleep(Duration::from_millis(1));
         }
         // Until the other side's words come, which nobody reads.
-        let mut one = [0];
-        let _ = app.peek(&mut one);
+        let mut byte = [0];
+        let _ = app.peek(&mut byte);
     });
-    let half = read_exact(&supervisor, 3);
-    supervisor.write_all(&data(b"more")).expect("written");
+    let head = read_exact(&supervisor, 3);
+    supervisor.write_all(&data_record(b"more")).expect("written");
     std::thread::sleep(Duration::from_millis(50));
-    let first = read_exact(&supervisor, usize::from(u16::from_be_bytes([half[1], half[2]])));
+    let first = read_exact(&supervisor, usize::from(u16::from_be_bytes([head[1], head[2]])));
     let rest = read_records(&supervisor);
-    assert!([first, rest].concat() == answer, "into the guest");
-    sent.join().expect("no panic");
+    assert!([first, rest].concat() == response, "into the guest");
+    sender.join().expect("no panic");
 }
 
 /// Whether the other kernel has all of what a stream said, and its end: in the state FIN-WAIT-2.
@@ -125,12 +125,12 @@ fn has_sent_all(stream: &TcpStream) -> bool {
     let port = format!(":{:04X}", stream.local_addr().expect("bound").port());
     let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the kernel's list");
     sockets.lines().any(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        words.next().is_some_and(|local| local.ends_with(&port)) && words.nth(1) == Some("05")
+        let mut columns = line.split_whitespace().skip(1);
+        columns.next().is_some_and(|local| local.ends_with(&port)) && columns.nth(1) == Some("05")
     })
 }
 
-fn read_slowly_and_talk(app: &mut TcpStream) -> Vec<u8> {
+fn read_slowly_while_writing(app: &mut TcpStream) -> Vec<u8> {
     let (mut body, mut buffer) = (Vec::new(), vec![0; 64 * 1024]);
     loop {
         match app.read(&mut buffer).expect("no reset") {
@@ -144,7 +144,7 @@ fn read_slowly_and_talk(app: &mut TcpStream) -> Vec<u8> {
 }
 
 #[test]
-fn the_tail_of_an_upload_arrives_although_its_sender_is_gone_and_its_reader_slow() {
+fn flushes_upload_after_sender_closes() {
     let body = pattern(4 * MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
     let (mut app, supervisor) = guest.egress(&mut host);
@@ -153,7 +153,7 @@ fn the_tail_of_an_upload_arrives_although_its_sender_is_gone_and_its_reader_slow
         app.write_all(&sent).expect("written");
         drop(app);
     });
-    let mut slow = Slow(&supervisor);
+    let mut slow = SlowReader(&supervisor);
     let mut received = Vec::new();
     loop {
         let head = read_exact(&mut slow, 3);
@@ -168,38 +168,38 @@ fn the_tail_of_an_upload_arrives_although_its_sender_is_gone_and_its_reader_slow
 }
 
 #[test]
-fn a_long_answer_before_a_reset_reaches_a_slow_app_whole() {
-    let answer = pattern(MEBIBYTE);
+fn flushes_response_before_reset() {
+    let response = pattern(MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
     let (mut app, mut supervisor) = guest.egress(&mut host);
-    let wire: Vec<u8> = answer.chunks(60_000).flat_map(data).chain(RST.iter().copied()).collect();
-    let sent = std::thread::spawn(move || supervisor.write_all(&wire).expect("written"));
-    let (mut heard, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
-    let end = loop {
+    let wire: Vec<u8> = response.chunks(60_000).flat_map(data_record).chain(RST.iter().copied()).collect();
+    let sender = std::thread::spawn(move || supervisor.write_all(&wire).expect("written"));
+    let (mut received, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
+    let result = loop {
         std::thread::sleep(Duration::from_millis(5));
         match app.read(&mut buffer) {
-            Ok(read @ 1..) => heard.extend_from_slice(&buffer[..read]),
-            end => break end,
+            Ok(read @ 1..) => received.extend_from_slice(&buffer[..read]),
+            result => break result,
         }
     };
-    assert!(heard == answer, "{} of {} bytes", heard.len(), answer.len());
-    assert_eq!(end.expect_err("no end in good order").kind(), ErrorKind::ConnectionReset);
-    sent.join().expect("no panic");
+    assert!(received == response, "{} of {} bytes", received.len(), response.len());
+    assert_eq!(result.expect_err("no end in good order").kind(), ErrorKind::ConnectionReset);
+    sender.join().expect("no panic");
 }
 
 /// Takes little at a time.
-struct Slow<'a>(&'a UnixStream);
+struct SlowReader<'a>(&'a UnixStream);
 
-impl Read for Slow<'_> {
+impl Read for SlowReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
         std::thread::sleep(Duration::from_millis(1));
-        let wanted = buf.len().min(16 * 1024);
-        self.0.read(&mut buf[..wanted])
+        let len = buf.len().min(16 * 1024);
+        self.0.read(&mut buf[..len])
     }
 }
 
 #[test]
-fn what_the_app_says_at_once_comes_right_behind_the_status() {
+fn sends_app_greeting_after_status() {
     let (guest, _host) = Guest::started(false);
     let server = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -207,7 +207,7 @@ fn what_the_app_says_at_once_comes_right_behind_the_status() {
             app.write_all(b"220 hi\r\n").expect("written");
             app
         });
-        let (status, supervisor) = guest.dial_target(Kind::Tcp, &guest.app_port().to_string(), TOKEN);
+        let (status, supervisor) = guest.dial_target(HelloKind::Tcp, &guest.app_port().to_string(), TOKEN);
         assert_eq!(status, 0);
         assert_eq!(read_exact(&supervisor, 8), b"220 hi\r\n");
         supervisor

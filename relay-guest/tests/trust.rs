@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 
-use nova_proto::hello::{HEAD_LEN, Kind, parse_head};
+use nova_proto::hello::{HEADER_LEN, HelloKind, parse_header};
 use nova_proto::trust::encode;
 use tempfile::TempDir;
 
-use crate::common::{data, eventually, free_port};
+use crate::common::{data_record, eventually, free_port};
 
 const CA: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
-const OTHER: &str = "-----BEGIN CERTIFICATE-----\nBAUG\n-----END CERTIFICATE-----\n";
+const OTHER_CA: &str = "-----BEGIN CERTIFICATE-----\nBAUG\n-----END CERTIFICATE-----\n";
 
 struct Guest {
     dir: TempDir,
@@ -43,35 +43,35 @@ impl Guest {
     }
 
     /// An instance of the supervisor that says `pem` and no more. The first question is closed without an answer: not now.
-    fn answer(&self, port: u32, pem: &str) {
+    fn serve_ca(&self, port: u32, pem: &str) {
         let pem = pem.to_owned();
-        self.converse(port, move |asked, instance| {
-            if asked > 1 {
-                instance.say(&pem);
-                assert_eq!(instance.hear(), Some(u8::from(!pem.is_empty())), "installed, if there was anything");
-                instance.hear();
+        self.serve_trust(port, move |attempt, connection| {
+            if attempt > 1 {
+                connection.send_pem(&pem);
+                assert_eq!(connection.read_ack(), Some(u8::from(!pem.is_empty())), "installed, if there was anything");
+                connection.read_ack();
             }
         });
     }
 
     /// An instance of the supervisor, as `talk` has it for each question, by its number.
-    fn converse(&self, port: u32, talk: impl Fn(usize, &mut Instance) + Send + Sync + 'static) {
+    fn serve_trust(&self, port: u32, handler: impl Fn(usize, &mut TrustConnection) + Send + Sync + 'static) {
         let listener = UnixListener::bind(self.path(&format!("host_{port}"))).expect("bound");
-        let talk = Arc::new(talk);
+        let handler = Arc::new(handler);
         std::thread::spawn(move || {
-            let (mut held, mut asked) = (Vec::new(), 0);
+            let (mut held, mut attempt) = (Vec::new(), 0);
             for mut stream in listener.incoming().flatten() {
-                let mut head = [0; HEAD_LEN];
+                let mut head = [0; HEADER_LEN];
                 if stream.read_exact(&mut head).is_err() {
                     continue;
                 }
-                if parse_head(&head).expect("a hello").kind != Kind::Trust {
+                if parse_header(&head).expect("a hello").kind != HelloKind::Trust {
                     held.push(stream);
                     continue;
                 }
-                asked += 1;
-                let talk = Arc::clone(&talk);
-                std::thread::spawn(move || talk(asked, &mut Instance(stream)));
+                attempt += 1;
+                let handler = Arc::clone(&handler);
+                std::thread::spawn(move || handler(attempt, &mut TrustConnection(stream)));
             }
         });
     }
@@ -87,15 +87,15 @@ impl Guest {
 }
 
 /// One connection of the guest, framed.
-struct Instance(UnixStream);
+struct TrustConnection(UnixStream);
 
-impl Instance {
-    fn say(&mut self, pem: &str) {
-        let _ = self.0.write_all(&data(&encode(pem).expect("short")));
+impl TrustConnection {
+    fn send_pem(&mut self, pem: &str) {
+        let _ = self.0.write_all(&data_record(&encode(pem).expect("short")));
     }
 
     /// What became of it; `None` when the guest is gone.
-    fn hear(&mut self) -> Option<u8> {
+    fn read_ack(&mut self) -> Option<u8> {
         let mut record = [0; 4];
         self.0.read_exact(&mut record).ok()?;
         assert_eq!(record[..3], [0, 0, 1], "one byte");
@@ -104,7 +104,7 @@ impl Instance {
 }
 
 /// An app that waits until its bundle holds `OTHER`, looking at each moment that it is whole, and ends with 42.
-const WAIT: &str = r#"
+const WAIT_FOR_OTHER_CA: &str = r#"
 echo started > $DIR/started
 for look in $(seq 6000); do
     bundle=$(cat $SSL_CERT_FILE) || exit 1
@@ -114,40 +114,40 @@ for look in $(seq 6000); do
 done
 exit 3"#;
 
-const LOOK: &str = "env; cat $DIR/trust/ca.pem $SSL_CERT_FILE; exit 42";
+const PRINT_TRUST: &str = "env; cat $DIR/trust/ca.pem $SSL_CERT_FILE; exit 42";
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn without_an_answer_the_app_starts_without_a_ca_and_that_is_said() {
+fn starts_without_ca_on_timeout() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
     let output = guest.run();
-    let (seen, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert!(!seen.contains("SSL_CERT_FILE") && !seen.contains("NODE_EXTRA_CA_CERTS"), "{seen}");
-    assert!(said.contains("did not say in time which CA to trust"), "{said}");
+    assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("NODE_EXTRA_CA_CERTS"), "{stdout}");
+    assert!(stderr.contains("did not say in time which CA to trust"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn where_nothing_is_intercepted_nothing_changes_for_the_app() {
+fn installs_nothing_without_interception() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
-    guest.answer(15001, "");
+    guest.serve_ca(15001, "");
     let output = guest.run();
-    let (seen, said) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert!(!seen.contains("SSL_CERT_FILE") && !seen.contains("trustStore"), "{seen}");
-    assert!(!said.contains("did not say in time"), "{said}");
+    assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("trustStore"), "{stdout}");
+    assert!(!stderr.contains("did not say in time"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn the_app_finds_the_ca_in_every_form_that_its_programs_read() {
-    let guest = Guest::new(LOOK, &[15001]);
-    guest.answer(15001, CA);
+fn installs_ca_for_common_runtimes() {
+    let guest = Guest::new(PRINT_TRUST, &[15001]);
+    guest.serve_ca(15001, CA);
     let output = guest.run();
-    let seen = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     let dir = guest.path("trust").display().to_string();
     assert_eq!(fs::metadata(&dir).expect("there").permissions().mode() & 0o777, 0o755, "the app has a user of its own");
@@ -161,39 +161,39 @@ fn the_app_finds_the_ca_in_every_form_that_its_programs_read() {
         "CARGO_HTTP_CAINFO",
         "npm_config_cafile",
     ] {
-        assert!(seen.contains(&format!("{variable}={dir}/bundle.pem\n")), "{variable} in {seen}");
+        assert!(stdout.contains(&format!("{variable}={dir}/bundle.pem\n")), "{variable} in {stdout}");
     }
     for variable in ["NODE_EXTRA_CA_CERTS", "DENO_CERT"] {
-        assert!(seen.contains(&format!("{variable}={dir}/ca.pem\n")), "{variable} in {seen}");
+        assert!(stdout.contains(&format!("{variable}={dir}/ca.pem\n")), "{variable} in {stdout}");
     }
     let java = format!("-Djavax.net.ssl.trustStore={dir}/truststore.p12 -Djavax.net.ssl.trustStoreType=PKCS12 -Xmx1g");
-    assert!(seen.contains(&java), "{seen}");
-    assert!(!seen.contains("SSL_CERT_DIR="), "{seen}");
-    assert_eq!(seen.matches(CA).count(), 2, "the CA alone, and in the bundle: {seen}");
+    assert!(stdout.contains(&java), "{stdout}");
+    assert!(!stdout.contains("SSL_CERT_DIR="), "{stdout}");
+    assert_eq!(stdout.matches(CA).count(), 2, "the CA alone, and in the bundle: {stdout}");
     let store = fs::read(guest.path("trust/truststore.p12")).expect("there");
     assert!(store.windows(3).any(|bytes| bytes == [1, 2, 3]), "the certificate is in it");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn each_instance_of_the_supervisor_is_asked_for_its_own_ca() {
-    let guest = Guest::new(LOOK, &[15001, 15002]);
-    guest.answer(15001, CA);
-    guest.answer(15002, OTHER);
+fn fetches_ca_from_each_instance() {
+    let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
+    guest.serve_ca(15001, CA);
+    guest.serve_ca(15002, OTHER_CA);
     // Nobody waits long for the second answer, which a busy machine may hold up.
     eventually("the app finds both at its start", || {
         let output = guest.run();
         assert_eq!(output.status.code(), Some(42), "{output:?}");
-        let seen = String::from_utf8_lossy(&output.stdout);
-        (seen.matches(CA).count() == 2 && seen.matches(OTHER).count() == 2).then_some(())
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        (stdout.matches(CA).count() == 2 && stdout.matches(OTHER_CA).count() == 2).then_some(())
     });
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn an_instance_that_is_not_there_does_not_hold_the_app_up() {
-    let guest = Guest::new(LOOK, &[15001, 15002]);
-    guest.answer(15002, CA);
+fn starts_despite_absent_instance() {
+    let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
+    guest.serve_ca(15002, CA);
     // The unit test `absent_instance_delays_start_only_briefly` checks the delay.
     let output = guest.run();
     assert_eq!(String::from_utf8_lossy(&output.stdout).matches(CA).count(), 2, "{output:?}");
@@ -201,96 +201,96 @@ fn an_instance_that_is_not_there_does_not_hold_the_app_up() {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_ca_that_comes_later_is_installed_while_the_app_runs_and_the_supervisor_hears_of_it() {
-    let guest = Guest::new(WAIT, &[15001]);
-    let (tell, told) = channel();
-    let (started, is_heard) = (guest.path("started"), AtomicBool::new(false));
-    guest.converse(15001, move |_, instance| {
-        instance.say(CA);
+fn installs_and_acks_ca_update() {
+    let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
+    let (tx, rx) = channel();
+    let (started, acknowledged) = (guest.path("started"), AtomicBool::new(false));
+    guest.serve_trust(15001, move |_, connection| {
+        connection.send_pem(CA);
         // A guest that waited for too long has asked anew.
-        let Some(first) = instance.hear() else { return };
-        assert!(!is_heard.swap(true, Ordering::Relaxed), "the connection stays");
+        let Some(first) = connection.read_ack() else { return };
+        assert!(!acknowledged.swap(true, Ordering::Relaxed), "the connection stays");
         eventually("the app runs", || started.exists().then_some(()));
-        instance.say(&format!("{CA}{OTHER}"));
-        let _ = tell.send((first, instance.hear()));
+        connection.send_pem(&format!("{CA}{OTHER_CA}"));
+        let _ = tx.send((first, connection.read_ack()));
         // Hold the connection until the guest exits. Otherwise it reconnects and reinstalls only the first CA.
-        instance.hear();
+        connection.read_ack();
     });
     let output = guest.run();
-    let seen = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert_eq!(seen, format!("{CA}{OTHER}"), "both are trusted");
-    assert_eq!(told.recv().expect("the instance has heard"), (1, Some(1)));
+    assert_eq!(stdout, format!("{CA}{OTHER_CA}"), "both are trusted");
+    assert_eq!(rx.recv().expect("the instance has heard"), (1, Some(1)));
     let store = fs::read(guest.path("trust/truststore.p12")).expect("there");
     assert!([[1, 2, 3], [4, 5, 6]].iter().all(|bytes| store.windows(3).any(|window| window == bytes)));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_supervisor_that_was_restarted_is_asked_again_and_its_word_replaces_the_old_one() {
-    let guest = Guest::new(WAIT, &[15001]);
+fn replaces_ca_after_supervisor_restart() {
+    let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
     let started = guest.path("started");
-    guest.converse(15001, move |asked, instance| match asked {
+    guest.serve_trust(15001, move |attempt, connection| match attempt {
         1 => {
-            instance.say(CA);
-            instance.hear();
+            connection.send_pem(CA);
+            connection.read_ack();
             eventually("the app runs", || started.exists().then_some(()));
         }
         // Not back yet.
         2 | 3 => {}
         _ => {
-            instance.say(OTHER);
-            instance.hear();
-            instance.hear();
+            connection.send_pem(OTHER_CA);
+            connection.read_ack();
+            connection.read_ack();
         }
     });
     let output = guest.run();
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER, "nobody has the keys of the old one any more");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER_CA, "nobody has the keys of the old one any more");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn what_comes_for_an_app_that_was_started_without_a_ca_is_not_called_installed() {
+fn declines_ca_if_app_started_without_one() {
     let guest = Guest::new("until [ -e $DIR/over ]; do sleep 0.01; done; ls $DIR/trust; exit 42", &[15001]);
-    let (over, (tell, told)) = (guest.path("over"), channel());
-    guest.converse(15001, move |_, instance| {
-        instance.say("");
+    let (done, (tx, rx)) = (guest.path("over"), channel());
+    guest.serve_trust(15001, move |_, connection| {
+        connection.send_pem("");
         // A guest that waited for too long has asked anew.
-        let Some(nothing) = instance.hear() else { return };
-        instance.say(CA);
-        let _ = tell.send((nothing, instance.hear()));
-        fs::write(&over, "").expect("written");
-        instance.hear();
+        let Some(first) = connection.read_ack() else { return };
+        connection.send_pem(CA);
+        let _ = tx.send((first, connection.read_ack()));
+        fs::write(&done, "").expect("written");
+        connection.read_ack();
     });
     let output = guest.run();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(told.recv().expect("the instance has heard"), (0, Some(0)));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(rx.recv().expect("the instance has heard"), (0, Some(0)));
     assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert!(said.contains("start this guest anew"), "{said}");
+    assert!(stderr.contains("start this guest anew"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces and a system CA bundle"]
-fn system_bundle_follows_the_ca_only_inside_the_guest() {
-    const SYSTEM: &str = "/etc/ssl/certs/ca-certificates.crt";
-    let before = fs::read_to_string(SYSTEM).expect("this test needs a system CA bundle");
+fn updates_system_bundle_only_in_guest() {
+    const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+    let before = fs::read_to_string(SYSTEM_BUNDLE).expect("this test needs a system CA bundle");
     let script = format!(
-        "grep -qx AQID {SYSTEM} || exit 1; touch $DIR/started
-         for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM}; sleep 0.01; done; exit 2"
+        "grep -qx AQID {SYSTEM_BUNDLE} || exit 1; touch $DIR/started
+         for _ in $(seq 6000); do grep -qx BAUG $SSL_CERT_FILE && exec cat {SYSTEM_BUNDLE}; sleep 0.01; done; exit 2"
     );
     let guest = Guest::new(&script, &[15001]);
     let started = guest.path("started");
-    guest.converse(15001, move |_, instance| {
-        instance.say(CA);
-        instance.hear();
+    guest.serve_trust(15001, move |_, connection| {
+        connection.send_pem(CA);
+        connection.read_ack();
         eventually("the app has started", || started.exists().then_some(()));
-        instance.say(OTHER);
-        while instance.hear().is_some() {}
+        connection.send_pem(OTHER_CA);
+        while connection.read_ack().is_some() {}
     });
     // The outer shell stands in for a host that shares its mount namespace with nova-init.
-    let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM}");
+    let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM_BUNDLE}");
     let mut command = Command::new("unshare");
     command.args([
         "-Urnm",
@@ -304,7 +304,7 @@ fn system_bundle_follows_the_ca_only_inside_the_guest() {
     ]);
     let output = command.arg(guest.path("guest.json")).output().expect("unshare must start");
     assert!(output.status.success(), "{:?}: {}", output.status, String::from_utf8_lossy(&output.stderr));
-    let seen = String::from_utf8_lossy(&output.stdout);
-    assert!(seen.ends_with(OTHER) && !seen.contains(CA));
-    assert_eq!(seen.matches("BEGIN CERT").count(), before.matches("BEGIN CERT").count() + 1);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.ends_with(OTHER_CA) && !stdout.contains(CA));
+    assert_eq!(stdout.matches("BEGIN CERT").count(), before.matches("BEGIN CERT").count() + 1);
 }

@@ -26,4 +26,4 @@ pub mod tls;
 /// Unit tests use the allocator of the program: it counts what each connection holds, see [`limits::memory`].
 #[cfg(test)]
 #[global_allocator]
-static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
+static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;

@@ -12,19 +12,19 @@ use nova_supervisor::app::{AppError, preflight};
 use nova_supervisor::net::routes::{HELPER_COMMAND, run_helper};
 
 #[global_allocator]
-static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
+static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
 
 fn main() -> ExitCode {
-    if let Some(code) = route_helper() {
+    if let Some(code) = try_run_route_helper() {
         return code;
     }
     let outcome = match cli::Cli::parse().command {
         cli::Command::Run { config } => run(&config),
-        other => other.carry_out().map_err(Into::into),
+        other => other.execute().map_err(Into::into),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("{error:#}");
-        error.downcast_ref::<CliError>().map_or(ExitCode::FAILURE, CliError::code)
+        error.downcast_ref::<CliError>().map_or(ExitCode::FAILURE, CliError::exit_code)
     })
 }
 
@@ -33,13 +33,13 @@ fn run(config: &Path) -> anyhow::Result<ExitCode> {
     process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
     match nova_supervisor::app::run(config) {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(AppError::Mistakes(mistakes)) => Err(CliError::BadInput(mistakes.join("\n")).into()),
-        Err(error) => Err(anyhow::anyhow!(preflight::with_causes(error))),
+        Err(AppError::Diagnostics(diagnostics)) => Err(CliError::BadInput(diagnostics.join("\n")).into()),
+        Err(error) => Err(anyhow::anyhow!(preflight::error_chain(error))),
     }
 }
 
 /// The supervisor starts this program once more as its route helper, which adds routes. It is no command for people.
-fn route_helper() -> Option<ExitCode> {
+fn try_run_route_helper() -> Option<ExitCode> {
     let mut args = std::env::args().skip(1);
     if args.next().as_deref() != Some(HELPER_COMMAND) {
         return None;

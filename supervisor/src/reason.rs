@@ -213,9 +213,9 @@ impl Reason {
 
     /// What the caller is told.
     #[must_use]
-    pub fn public(self) -> Public {
+    pub fn public(self) -> PublicReason {
         match self {
-            Self::Rule | Self::Connect | Self::WouldDeny | Self::Done => Public::Ok,
+            Self::Rule | Self::Connect | Self::WouldDeny | Self::Done => PublicReason::Ok,
             Self::NoGrant
             | Self::L7Mismatch
             | Self::NeedsOpaqueGrant
@@ -224,11 +224,11 @@ impl Reason {
             | Self::CredentialNotGranted
             | Self::PolicyRevoked
             | Self::NameForbidden
-            | Self::AddressForbidden => Public::Denied,
-            Self::CredentialEchoed => Public::Withheld,
-            Self::AppTlsToWorkload => Public::UseHttp,
-            Self::TokenMissing => Public::NoToken,
-            Self::TokenInvalid => Public::BadToken,
+            | Self::AddressForbidden => PublicReason::Denied,
+            Self::CredentialEchoed => PublicReason::Withheld,
+            Self::AppTlsToWorkload => PublicReason::UseHttp,
+            Self::TokenMissing => PublicReason::MissingToken,
+            Self::TokenInvalid => PublicReason::InvalidToken,
             Self::NoPolicy
             | Self::TokenKeysUnavailable
             | Self::EngineError
@@ -244,17 +244,17 @@ impl Reason {
             | Self::MaxLifetime
             | Self::PingUnavailable
             | Self::InterceptNeedsRestart
-            | Self::Aborted => Public::Unavailable,
-            Self::BadDestination => Public::NoDestination,
-            Self::Malformed | Self::BadPath | Self::SniMismatch => Public::Malformed,
-            Self::EscapedSlash => Public::EscapedSlash,
-            Self::EscapedPercent => Public::EscapedPercent,
-            Self::EmptySegment => Public::EmptySegment,
-            Self::Unsupported => Public::NotCarried,
-            Self::UpstreamTimeout | Self::IdleTimeout => Public::UpstreamTimeout,
-            Self::BodyTimeout => Public::TooSlow,
-            Self::BodyTooLarge => Public::TooLarge,
-            Self::GuestRefused | Self::GuestUnreachable => Public::Unavailable,
+            | Self::Aborted => PublicReason::Unavailable,
+            Self::BadDestination => PublicReason::NoDestination,
+            Self::Malformed | Self::BadPath | Self::SniMismatch => PublicReason::Malformed,
+            Self::EscapedSlash => PublicReason::EscapedSlash,
+            Self::EscapedPercent => PublicReason::EscapedPercent,
+            Self::EmptySegment => PublicReason::EmptySegment,
+            Self::Unsupported => PublicReason::Unsupported,
+            Self::UpstreamTimeout | Self::IdleTimeout => PublicReason::UpstreamTimeout,
+            Self::BodyTimeout => PublicReason::RequestTimeout,
+            Self::BodyTooLarge => PublicReason::TooLarge,
+            Self::GuestRefused | Self::GuestUnreachable => PublicReason::Unavailable,
             Self::BadHello
             | Self::WrongToken
             | Self::WrongPeer
@@ -271,15 +271,15 @@ impl Reason {
             | Self::UpstreamIdentity
             | Self::UpstreamClosed
             | Self::UpstreamCancelled
-            | Self::Reset => Public::UpstreamFailed,
-            Self::UpstreamMalformed => Public::BadAnswer,
+            | Self::Reset => PublicReason::UpstreamFailed,
+            Self::UpstreamMalformed => PublicReason::BadResponse,
         }
     }
 }
 
 /// What a caller is told: status code and one text each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Public {
+pub enum PublicReason {
     /// Nothing to tell.
     Ok,
     /// 403: policy says no.
@@ -287,9 +287,9 @@ pub enum Public {
     /// 403: the app speaks TLS to a workload.
     UseHttp,
     /// 401: a token is wanted.
-    NoToken,
+    MissingToken,
     /// 401: the token is not good.
-    BadToken,
+    InvalidToken,
     /// 400: the message is malformed or ambiguous.
     Malformed,
     /// 400: the path has an escaped slash.
@@ -301,9 +301,9 @@ pub enum Public {
     /// 400: the request names no destination, or another one than the connection leads to.
     NoDestination,
     /// 400: a form or method that is not carried.
-    NotCarried,
+    Unsupported,
     /// 408: the rest of the request did not come.
-    TooSlow,
+    RequestTimeout,
     /// 413: the request body is too large to buffer.
     TooLarge,
     /// 503: cannot decide, cannot record or cannot serve now.
@@ -311,31 +311,31 @@ pub enum Public {
     /// 502: the upstream failed.
     UpstreamFailed,
     /// 502: the answer is malformed, or more than may pass.
-    BadAnswer,
+    BadResponse,
     /// 502: the answer may not be shown to the app.
     Withheld,
     /// 504: the upstream did not answer in time.
     UpstreamTimeout,
 }
 
-impl Public {
+impl PublicReason {
     /// HTTP status code.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
             Self::Ok => 200,
-            Self::NoToken | Self::BadToken => 401,
+            Self::MissingToken | Self::InvalidToken => 401,
             Self::Denied | Self::UseHttp => 403,
             Self::Malformed
             | Self::EscapedSlash
             | Self::EscapedPercent
             | Self::EmptySegment
             | Self::NoDestination
-            | Self::NotCarried => 400,
-            Self::TooSlow => 408,
+            | Self::Unsupported => 400,
+            Self::RequestTimeout => 408,
             Self::TooLarge => 413,
             Self::Unavailable => 503,
-            Self::UpstreamFailed | Self::BadAnswer | Self::Withheld => 502,
+            Self::UpstreamFailed | Self::BadResponse | Self::Withheld => 502,
             Self::UpstreamTimeout => 504,
         }
     }
@@ -347,12 +347,12 @@ impl Public {
         match self {
             Self::Ok => 0,
             Self::Malformed | Self::EscapedSlash | Self::EscapedPercent | Self::EmptySegment | Self::NoDestination => 3,
-            Self::UpstreamTimeout | Self::TooSlow => 4,
+            Self::UpstreamTimeout | Self::RequestTimeout => 4,
             Self::Denied | Self::UseHttp => 7,
             Self::TooLarge => 8,
-            Self::NotCarried | Self::Withheld => 13,
-            Self::NoToken | Self::BadToken => 16,
-            Self::Unavailable | Self::UpstreamFailed | Self::BadAnswer => 14,
+            Self::Unsupported | Self::Withheld => 13,
+            Self::MissingToken | Self::InvalidToken => 16,
+            Self::Unavailable | Self::UpstreamFailed | Self::BadResponse => 14,
         }
     }
 
@@ -360,33 +360,33 @@ impl Public {
     #[must_use]
     pub fn challenge(self) -> Option<&'static str> {
         match self {
-            Self::NoToken => Some("Bearer realm=\"nova\""),
-            Self::BadToken => Some("Bearer realm=\"nova\", error=\"invalid_token\""),
+            Self::MissingToken => Some("Bearer realm=\"nova\""),
+            Self::InvalidToken => Some("Bearer realm=\"nova\", error=\"invalid_token\""),
             _ => None,
         }
     }
 
     /// What a guest's app can do about it: [`Public::text`], except where the guest's proxy takes other methods.
     #[must_use]
-    pub fn text_for_guests(self) -> &'static str {
+    pub fn guest_message(self) -> &'static str {
         match self {
-            Self::NotCarried => {
+            Self::Unsupported => {
                 "this form or method is not carried; a proxy takes `GET http://host/path` and `CONNECT host:port`, no TRACE and no UDP"
             }
-            other => other.text(),
+            other => other.message(),
         }
     }
 
     /// What the caller can do about it.
     #[must_use]
-    pub fn text(self) -> &'static str {
+    pub fn message(self) -> &'static str {
         match self {
             Self::Ok => "",
             Self::Denied => {
                 "no rule grants this call; ask the owner of the policy for a rule, and give the decision id"
             }
-            Self::NoToken => "send a bearer token of an issuer that this service trusts",
-            Self::BadToken => "the bearer token is not valid here; get a fresh one for this audience",
+            Self::MissingToken => "send a bearer token of an issuer that this service trusts",
+            Self::InvalidToken => "the bearer token is not valid here; get a fresh one for this audience",
             Self::UseHttp => {
                 "the supervisor adds mutual TLS itself; call this workload with http:// instead of https://"
             }
@@ -403,10 +403,10 @@ impl Public {
             Self::NoDestination => {
                 "the request does not name the host that this connection leads to; set its Host, in gRPC its authority, to the host that you call, with the port if it is not the usual one"
             }
-            Self::NotCarried => {
+            Self::Unsupported => {
                 "this method is not carried; call the service with another one, and not with CONNECT or TRACE"
             }
-            Self::TooSlow => "the body of the request did not go on; send it faster",
+            Self::RequestTimeout => "the body of the request did not go on; send it faster",
             Self::TooLarge => {
                 "the request body is too large to buffer; send less, or raise max_buffered_body_bytes in the endpoint's limits"
             }
@@ -414,7 +414,7 @@ impl Public {
             Self::UpstreamFailed => {
                 "the destination could not be reached, broke off before it answered, or did not prove its identity"
             }
-            Self::BadAnswer => {
+            Self::BadResponse => {
                 "the destination's answer is malformed, or its headers are more or longer than may pass; it was not passed on"
             }
             Self::Withheld => {

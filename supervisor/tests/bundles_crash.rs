@@ -12,23 +12,23 @@ use nix::libc;
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use nova_supervisor::policy::bundles::Outcome;
-use nova_testkit::bundles::{Node, ONLY_A, now};
+use nova_supervisor::policy::bundles::FeedOutcome;
+use nova_testkit::bundles::{BundleFixture, ONLY_A, now};
 
 /// One at a time: the children of both tests would hold each other's locks.
-static ALONE: Mutex<()> = Mutex::new(());
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+fn serialize_tests() -> MutexGuard<'static, ()> {
+    TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Killed at any moment of writing, the store holds whole bundles only, and the newest whole one decides.
 #[test]
-fn a_kill_between_write_and_rename_leaves_a_good_store() {
+fn store_survives_kill_during_save() {
     // This very test is also the child that it kills.
-    child_that_stores_for_ever();
-    let _alone = alone();
-    let node = Node::start();
+    run_store_loop_if_child();
+    let _guard = serialize_tests();
+    let node = BundleFixture::start();
     node.publish(&node.bundle(1, ONLY_A));
     drop(node.feed());
     for serial in [1, 2] {
@@ -53,8 +53,8 @@ fn a_kill_between_write_and_rename_leaves_a_good_store() {
         while !node.config.store.join("bundle-2.tar.gz").exists() && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        let spins = Instant::now() + Duration::from_micros(137 * round);
-        while Instant::now() < spins {
+        let spin_until = Instant::now() + Duration::from_micros(137 * round);
+        while Instant::now() < spin_until {
             std::hint::spin_loop();
         }
         child.kill().expect("killed");
@@ -62,9 +62,9 @@ fn a_kill_between_write_and_rename_leaves_a_good_store() {
         node.cell.activate(None);
         let feed = node.feed();
         feed.start(now());
-        assert_eq!(node.active(), Some(2), "round {round}");
+        assert_eq!(node.active_serial(), Some(2), "round {round}");
         drop(feed);
-        assert!(node.stored().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored());
+        assert!(node.stored_files().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored_files());
         for serial in [1, 2] {
             let stored = fs::read(node.stored_path(serial)).expect("stored");
             assert_eq!(stored, fs::read(node.dir.path().join(format!("{serial}.bundle"))).expect("original"));
@@ -74,7 +74,7 @@ fn a_kill_between_write_and_rename_leaves_a_good_store() {
 }
 
 /// Never returns in the child, does nothing in the parent.
-fn child_that_stores_for_ever() {
+fn run_store_loop_if_child() {
     let (Some(store), Some(bundles)) = (std::env::var_os("NOVA_TEST_STORE"), std::env::var_os("NOVA_TEST_BUNDLES"))
     else {
         return;
@@ -92,42 +92,42 @@ fn child_that_stores_for_ever() {
 /// An activation is stopped before and after each of its system calls, and killed there. Before the rename the old bundle
 /// decides after the restart, from then on the new one; both are whole, and nothing half-written is left.
 #[test]
-fn a_kill_at_any_step_of_an_activation_leaves_a_good_bundle() {
-    child_that_activates_once();
-    let _alone = alone();
-    let node = Node::start();
+fn activation_survives_kill_at_any_syscall() {
+    run_activation_if_child();
+    let _guard = serialize_tests();
+    let node = BundleFixture::start();
     let bundles = [node.bundle(1, ONLY_A), node.bundle(2, ONLY_A)];
     node.publish(&bundles[0]);
-    assert_eq!(node.feed().start(now()), Outcome::Activated(1));
+    assert_eq!(node.feed().start(now()), FeedOutcome::Activated(1));
     fs::write(node.dir.path().join("next.bundle"), &bundles[1]).expect("written");
-    let mut found = Vec::new();
+    let mut active_serials = Vec::new();
     loop {
-        let step = found.len();
-        let ended = kill_at(step, node.dir.path());
+        let step = active_serials.len();
+        let finished = kill_at(step, node.dir.path());
         node.cell.activate(None);
         let feed = node.feed();
         feed.start(now());
-        let active = node.active().expect("a good bundle is left");
+        let active = node.active_serial().expect("a good bundle is left");
         drop(feed);
-        assert!(node.stored().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored());
+        assert!(node.stored_files().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored_files());
         for serial in 1..=active {
             let stored = fs::read(node.stored_path(serial)).expect("stored");
             assert!(stored == bundles[usize::from(serial == 2)], "step {step}: {serial} is whole");
         }
         let _ = fs::remove_file(node.stored_path(2));
-        if ended {
+        if finished {
             assert_eq!(active, 2, "an activation that was not killed");
             break;
         }
-        found.push(active);
+        active_serials.push(active);
         assert!(step < 500, "an activation has an end");
     }
-    assert!(found.is_sorted(), "once renamed, it stays: {found:?}");
-    assert!(found.contains(&1) && found.contains(&2) && found.len() > 20, "before and after the rename: {found:?}");
+    assert!(active_serials.is_sorted(), "once renamed, it stays: {active_serials:?}");
+    assert!(active_serials.contains(&1) && active_serials.contains(&2) && active_serials.len() > 20, "before and after the rename: {active_serials:?}");
 }
 
 /// Calls that change nothing anybody could find after a kill: memory, locks, clocks.
-const OTHER: [i64; 8] = [
+const IGNORED_SYSCALLS: [i64; 8] = [
     libc::SYS_mmap,
     libc::SYS_munmap,
     libc::SYS_mremap,
@@ -153,16 +153,16 @@ fn kill_at(step: usize, dir: &Path) -> bool {
         .stderr(Stdio::piped())
         .spawn()
         .expect("started");
-    let thread = announced_thread(&mut child);
+    let thread = read_thread_id(&mut child);
     ptrace::attach(thread).expect("attached to a child of ours");
     waitpid(thread, Some(WaitPidFlag::__WALL)).expect("it stops");
     ptrace::setoptions(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD).expect("set");
     child.stdin.take().expect("a pipe").write_all(b"go\n").expect("told");
     let mut stops = 0;
-    let ended = loop {
+    let finished = loop {
         ptrace::syscall(thread, None).expect("it goes on");
         match waitpid(thread, Some(WaitPidFlag::__WALL)).expect("it stops or ends") {
-            WaitStatus::PtraceSyscall(_) if OTHER.contains(&call_of(child.id(), thread)) => {}
+            WaitStatus::PtraceSyscall(_) if IGNORED_SYSCALLS.contains(&current_syscall(child.id(), thread)) => {}
             WaitStatus::PtraceSyscall(_) if stops == step => break false,
             WaitStatus::PtraceSyscall(_) => stops += 1,
             WaitStatus::Exited(_, code) => {
@@ -175,9 +175,9 @@ fn kill_at(step: usize, dir: &Path) -> bool {
     };
     child.kill().expect("killed");
     // A thread that is traced is reaped by who traces it, before the process can be.
-    while !ended && waitpid(thread, Some(WaitPidFlag::__WALL)).is_ok_and(is_alive) {}
+    while !finished && waitpid(thread, Some(WaitPidFlag::__WALL)).is_ok_and(is_alive) {}
     child.wait().expect("ended");
-    ended
+    finished
 }
 
 fn is_alive(status: WaitStatus) -> bool {
@@ -185,19 +185,19 @@ fn is_alive(status: WaitStatus) -> bool {
 }
 
 /// The number of the call that a stopped thread is in.
-fn call_of(process: u32, thread: Pid) -> i64 {
+fn current_syscall(process: u32, thread: Pid) -> i64 {
     let text = fs::read_to_string(format!("/proc/{process}/task/{thread}/syscall")).unwrap_or_default();
     text.split(' ').next().and_then(|number| number.trim().parse().ok()).unwrap_or(-1)
 }
 
-fn announced_thread(child: &mut Child) -> Pid {
-    let errors = BufReader::new(child.stderr.take().expect("a pipe"));
-    let told = errors.lines().map_while(Result::ok).find_map(|line| line.strip_prefix("thread ")?.parse().ok());
-    Pid::from_raw(told.expect("the child says which thread activates"))
+fn read_thread_id(child: &mut Child) -> Pid {
+    let stderr = BufReader::new(child.stderr.take().expect("a pipe"));
+    let tid = stderr.lines().map_while(Result::ok).find_map(|line| line.strip_prefix("thread ")?.parse().ok());
+    Pid::from_raw(tid.expect("the child says which thread activates"))
 }
 
 /// Never returns in the child, does nothing in the parent.
-fn child_that_activates_once() {
+fn run_activation_if_child() {
     let Some(dir) = std::env::var_os("NOVA_TEST_ACTIVATE") else { return };
     let dir = Path::new(&dir);
     let feed = nova_testkit::bundles::feed_in(dir, std::sync::Arc::default());
@@ -205,5 +205,5 @@ fn child_that_activates_once() {
     eprintln!("thread {}", nix::unistd::gettid());
     std::io::stdin().read_line(&mut String::new()).expect("told to go");
     let outcome = feed.offer(&next, now());
-    std::process::exit(i32::from(outcome != Outcome::Activated(2)));
+    std::process::exit(i32::from(outcome != FeedOutcome::Activated(2)));
 }

@@ -8,7 +8,7 @@ use nova_daemon::report::Report;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
 
 /// Bytes of audit lines that one guest may cause in an hour, when nobody says it.
-const BYTES_PER_HOUR: u64 = 16 * 1024 * 1024;
+const DEFAULT_BYTES_PER_HOUR: u64 = 16 * 1024 * 1024;
 
 /// The whole file.
 #[derive(Debug, Clone)]
@@ -87,17 +87,17 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        document.only_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin", "sandbox"]);
-        let (node, sandbox) = node(&document);
+        document.deny_unknown_sections(&["node", "endpoints", "profiles", "guests", "audit", "admin", "sandbox"]);
+        let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "write the path of the endpoints file, such as \"endpoints.yaml\"");
         section.finish();
-        let profiles = profiles(&document);
-        let guests = guests(&document);
-        let audit = audit(&document);
+        let profiles = parse_profiles(&document);
+        let guests = parse_guests(&document);
+        let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
         document.finish()?;
-        let all = || {
+        let assemble = || {
             let (node, record, hold, run_as) = node?;
             let (endpoints, profiles, guests) = (endpoints?, profiles?, guests?);
             Some(Self {
@@ -113,47 +113,47 @@ impl Config {
                 sandbox,
             })
         };
-        all().ok_or_else(Report::default)
+        assemble().ok_or_else(Report::default)
     }
 }
 
 /// Name, whether it records, how long calls wait for people, and whom the process becomes.
-type Node = (String, bool, Option<Duration>, Option<(u32, u32)>);
+type NodeSection = (String, bool, Option<Duration>, Option<(u32, u32)>);
 
-fn node(document: &Document<'_>) -> (Option<Node>, SandboxConfig) {
+fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
     let mut section = document.section("node");
-    let id = section.required("id", value::name, "write the node's name, such as \"node-1\"");
-    let mode = section.optional("mode", value::word(&["production", "dev"]));
+    let id = section.required("id", value::dns_name, "write the node's name, such as \"node-1\"");
+    let mode = section.optional("mode", value::one_of(&["production", "dev"]));
     let record = section.optional("record", value::flag).unwrap_or(false);
     // An unreadable mode is one mistake, not two.
     let is_production = mode.map_or(!section.has("mode"), |mode| mode == "production");
     if record && is_production {
         let remedy = "record on a dev node, or remove record";
-        section.refuse("record", "lets apps call what nobody has approved, which production does not", remedy);
+        section.reject("record", "lets apps call what nobody has approved, which production does not", remedy);
     }
     let hold = section.optional("hold", value::duration);
     if hold.is_some() && is_production {
-        section.refuse("hold", "lets calls wait for people, which production does not", "remove hold");
+        section.reject("hold", "lets calls wait for people, which production does not", "remove hold");
     }
     let run_as = config::run_as(&mut section);
     section.finish();
     (id.map(|id| (id, record, hold, run_as)), config::sandbox(document, !is_production))
 }
 
-fn profiles(document: &Document<'_>) -> Option<ProfileConfig> {
+fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {
     let mut section = document.section("profiles");
     let dir = section.file("dir", "write the path of the folder with signed profiles");
     let keys = section.file("keys", "write the path of the keys that sign profiles, such as \"keys.json\"");
     let bundle = section.optional_file("bundle");
     let serials = section.optional_file("serials");
     if dir.is_some() && serials.as_deref().and_then(Path::parent) == dir.as_deref() {
-        section.refuse("serials", "is in the folder of profiles, as if it were one", "write it somewhere else");
+        section.reject("serials", "is in the folder of profiles, as if it were one", "write it somewhere else");
     }
     section.finish();
     Some(ProfileConfig { dir: dir?, keys: keys?, bundle, serials })
 }
 
-fn guests(document: &Document<'_>) -> Option<GuestConfig> {
+fn parse_guests(document: &Document<'_>) -> Option<GuestConfig> {
     let mut section = document.section("guests");
     let root = section.file("root", "write the folder that holds a folder for each pod");
     let vsock = section.optional("vsock", value::flag).unwrap_or(false);
@@ -162,20 +162,20 @@ fn guests(document: &Document<'_>) -> Option<GuestConfig> {
     Some(GuestConfig { root: root?, vsock, port })
 }
 
-fn audit(document: &Document<'_>) -> Option<AuditConfig> {
+fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
     let mut section = document.section("audit");
     let file = config::audit_file(&mut section);
     let required = section.optional("required", value::flag).unwrap_or(true);
     let bytes = section.optional("bytes_per_hour", value::number(64 * 1024..=1 << 40));
     section.finish();
-    Some(AuditConfig { file: file?, required, bytes_per_hour: bytes.unwrap_or(BYTES_PER_HOUR) })
+    Some(AuditConfig { file: file?, required, bytes_per_hour: bytes.unwrap_or(DEFAULT_BYTES_PER_HOUR) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GOOD: &str = "
+    const VALID: &str = "
 [node]
 id = \"node-1\"
 mode = \"dev\"
@@ -198,21 +198,21 @@ socket = \"syscalls.sock\"
     }
 
     #[test]
-    fn what_is_left_out_has_a_default_that_is_safe() {
-        let config = parse(GOOD).expect("valid");
+    fn applies_safe_defaults() {
+        let config = parse(VALID).expect("valid");
         assert_eq!((config.guests.port, config.guests.vsock, config.audit.required), (SYSCALL_PORT, false, true));
         assert_eq!(config.profiles.dir, Path::new("/etc/nova/profiles"));
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once_with_what_to_do() {
-        let text = GOOD
+    fn reports_all_errors_at_once() {
+        let text = VALID
             .replace("\"dev\"", "\"production\"\nhold = \"30s\"")
             .replace("dir =", "folder =")
             .replace("root = \"guests\"", "port = 1024");
         let report = parse(&text).expect_err("mistakes");
-        for mistake in ["node.record", "node.hold", "profiles.dir", "profiles.folder", "guests.root", "guests.port"] {
-            assert!(report.contains(mistake), "{mistake}: {report}");
+        for key in ["node.record", "node.hold", "profiles.dir", "profiles.folder", "guests.root", "guests.port"] {
+            assert!(report.contains(key), "{key}: {report}");
         }
     }
 }

@@ -8,11 +8,11 @@ use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 /// Most bytes of the file; 20,000 endpoints have less.
-const MAX_BYTES: u64 = 64 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// What a profile is for, as audit lines say it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct App {
+pub struct AppIdentity {
     /// Whose it is.
     pub tenant: TenantId,
     /// Its workload.
@@ -26,7 +26,7 @@ pub struct App {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Endpoint {
     /// What runs in it.
-    pub(crate) app: App,
+    pub(crate) app: AppIdentity,
     /// Key of the endpoint.
     pub(crate) pod_uid: PodUid,
     /// Grows with every restart of the pod.
@@ -40,27 +40,27 @@ pub(crate) struct Endpoint {
 /// # Errors
 /// When the file cannot be used at all.
 pub(crate) fn read(path: &Path, node: &str) -> Result<(Vec<Endpoint>, Vec<String>), String> {
-    let bytes = file_watch::read(path, MAX_BYTES).map_err(|error| error.to_string())?;
+    let bytes = file_watch::read(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
     let name = path.display().to_string();
-    let table = report::text(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
-    let rows = table.map_err(|report| report.to_string())?.endpoints.into_iter();
-    let (mut endpoints, mut mistakes) = (Vec::new(), Vec::new());
+    let table = report::decode_utf8(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
+    let placements = table.map_err(|report| report.to_string())?.endpoints.into_iter();
+    let (mut endpoints, mut diagnostics) = (Vec::new(), Vec::new());
     // An app without a guest has nobody who would ask about its system calls.
-    let has_guest = |row: &Placement| !matches!(row.backend, Some(Backend::Uds { .. }));
-    for row in rows.filter(|row| row.node.as_deref().is_none_or(|other| other == node) && has_guest(row)) {
-        match endpoint(row) {
+    let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
+    for placement in placements.filter(|placement| placement.node.as_deref().is_none_or(|other| other == node) && has_guest(placement)) {
+        match to_endpoint(placement) {
             Ok(endpoint) => endpoints.push(endpoint),
-            Err(mistake) => mistakes.push(format!("{name}: {mistake}")),
+            Err(diagnostic) => diagnostics.push(format!("{name}: {diagnostic}")),
         }
     }
-    Ok((endpoints, mistakes))
+    Ok((endpoints, diagnostics))
 }
 
-fn endpoint(row: Placement) -> Result<Endpoint, String> {
-    let Placement { endpoint, backend, boot_token, .. } = row;
+fn to_endpoint(placement: Placement) -> Result<Endpoint, String> {
+    let Placement { endpoint, backend, boot_token, .. } = placement;
     let (workload, pod_uid) = (endpoint.workload, endpoint.pod_uid);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
     let guest = guest.ok_or_else(|| format!("endpoint {}: write backend and boot_token of its guest", workload.id))?;
-    let app = App { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
+    let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
     Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest })
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use nova_profile::{Arch, Program};
-use nova_proto::syscalls::{Call, File, Start, truncate_arguments};
+use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget, truncate_arguments};
 use serde::{Deserialize, Serialize};
 
 /// Bytes of a program's arguments that are kept, of all together.
-const ARGUMENTS_KEPT: usize = 2048;
+const MAX_ARGUMENT_BYTES: usize = 2048;
 
 /// What became of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,7 +33,7 @@ impl Verdict {
 
 /// What is decided, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Ruling {
+pub(crate) struct SyscallOutcome {
     /// What the call fails with; 0: it goes on.
     pub(crate) errno: u16,
     /// The same, for the log.
@@ -47,7 +47,7 @@ pub(crate) struct Ruling {
 /// The part of an audit line that is about the call.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Event {
+pub(crate) struct AuditEvent {
     /// `syscall`, `start`, `connection` or `left_out`.
     pub(crate) kind: String,
     /// Hash of the profile that decided.
@@ -85,33 +85,33 @@ pub(crate) struct Event {
     advisory: bool,
 }
 
-impl Event {
+impl AuditEvent {
     /// Something of this kind, with what became of it.
-    pub(crate) fn new(kind: &str, ruling: &Ruling) -> Self {
+    pub(crate) fn new(kind: &str, outcome: &SyscallOutcome) -> Self {
         Self {
             kind: kind.to_owned(),
-            profile: ruling.profile.to_string(),
-            verdict: ruling.verdict.as_str().to_owned(),
-            reason: ruling.reason.to_owned(),
+            profile: outcome.profile.to_string(),
+            verdict: outcome.verdict.as_str().to_owned(),
+            reason: outcome.reason.to_owned(),
             ..Self::default()
         }
     }
 
     /// The same about a call of this number.
-    pub(crate) fn numbered(self, arch: u32, number: u32) -> Self {
-        Self { call: name(arch, number), number: Some(number), arch: arch_name(arch), ..self }
+    pub(crate) fn with_syscall(self, arch: u32, number: u32) -> Self {
+        Self { call: syscall_name(arch, number), number: Some(number), arch: arch_name(arch), ..self }
     }
 
     /// The same about this whole call.
-    pub(crate) fn about(self, call: &Call) -> Self {
-        let event = self.numbered(call.arch, call.number);
-        let Some(Start { files, arguments, loader }) = &call.start else {
+    pub(crate) fn with_call(self, call: &PendingCall) -> Self {
+        let event = self.with_syscall(call.arch, call.number);
+        let Some(ExecTarget { files, arguments, loader }) = &call.exec else {
             return Self { registers: Some(call.registers), ..event };
         };
-        let mut files = files.iter().map(program);
+        let mut files = files.iter().map(to_program);
         let (program, sha256) = files.next().map(|first| (first.path, first.sha256)).unzip();
         let sha256 = sha256.unwrap_or_default();
-        let (interpreters, loader, arguments) = (files.collect(), text(loader), kept(arguments));
+        let (interpreters, loader, arguments) = (files.collect(), escape(loader), format_arguments(arguments));
         Self { program, sha256, interpreters, loader, arguments, advisory: true, ..event }
     }
 
@@ -121,44 +121,44 @@ impl Event {
     }
 
     /// The call again; `None`: the line is about something else.
-    pub(crate) fn call(&self) -> Option<Call> {
+    pub(crate) fn to_call(&self) -> Option<PendingCall> {
         let arch = arch_number(&self.arch)?;
-        let first = self.program.iter().map(|program| file(program, &self.sha256));
-        let files = first.chain(self.interpreters.iter().map(|program| file(&program.path, &program.sha256)));
-        let start = || Start {
+        let first = self.program.iter().map(|program| to_exec_file(program, &self.sha256));
+        let files = first.chain(self.interpreters.iter().map(|program| to_exec_file(&program.path, &program.sha256)));
+        let exec = || ExecTarget {
             files: files.collect(),
-            arguments: self.arguments.iter().map(|argument| bytes(argument)).collect(),
-            loader: bytes(&self.loader),
+            arguments: self.arguments.iter().map(|argument| unescape(argument)).collect(),
+            loader: unescape(&self.loader),
         };
-        Some(Call {
+        Some(PendingCall {
             id: 0,
             thread: 0,
             arch,
             number: self.number?,
             registers: self.registers.unwrap_or_default(),
-            start: self.advisory.then(start),
+            exec: self.advisory.then(exec),
         })
     }
 }
 
-fn program(file: &File) -> Program {
-    Program { path: text(&file.path), sha256: file.sha256.map(hex::encode).unwrap_or_default() }
+fn to_program(file: &ExecFile) -> Program {
+    Program { path: escape(&file.path), sha256: file.sha256.map(hex::encode).unwrap_or_default() }
 }
 
-fn file(path: &str, sha256: &str) -> File {
+fn to_exec_file(path: &str, sha256: &str) -> ExecFile {
     let sha256 = hex::decode(sha256).ok().and_then(|digest| digest.try_into().ok());
-    File { path: bytes(path), sha256 }
+    ExecFile { path: unescape(path), sha256 }
 }
 
 /// The name of a call, or its number if it has none here.
-pub(crate) fn name(arch: u32, number: u32) -> String {
-    Arch::from_audit(arch).map_or_else(|| number.to_string(), |arch| arch.name(number))
+pub(crate) fn syscall_name(arch: u32, number: u32) -> String {
+    Arch::from_audit(arch).map_or_else(|| number.to_string(), |arch| arch.syscall_name(number))
 }
 
 /// The registers that tell one call of a name from another, as far as they do.
-pub(crate) fn telling(call: &Call) -> Vec<u64> {
-    let telling = nova_profile::telling(&name(call.arch, call.number)).iter();
-    telling.map(|(index, mask)| call.registers.get(usize::from(*index)).map_or(0, |register| register & mask)).collect()
+pub(crate) fn significant_args(call: &PendingCall) -> Vec<u64> {
+    let masks = nova_profile::significant_args(&syscall_name(call.arch, call.number)).iter();
+    masks.map(|(index, mask)| call.registers.get(usize::from(*index)).map_or(0, |register| register & mask)).collect()
 }
 
 fn arch_name(arch: u32) -> String {
@@ -166,37 +166,37 @@ fn arch_name(arch: u32) -> String {
 }
 
 fn arch_number(name: &str) -> Option<u32> {
-    let known = Arch::ALL.into_iter().find(|arch| arch.as_str() == name).map(Arch::audit);
+    let known = Arch::ALL.into_iter().find(|arch| arch.as_str() == name).map(Arch::audit_arch);
     known.or_else(|| u32::from_str_radix(name.strip_prefix("0x")?, 16).ok())
 }
 
-fn kept(arguments: &[Vec<u8>]) -> Vec<String> {
+fn format_arguments(arguments: &[Vec<u8>]) -> Vec<String> {
     let mut arguments = arguments.to_vec();
-    truncate_arguments(&mut arguments, ARGUMENTS_KEPT);
-    arguments.iter().map(|argument| text(argument)).collect()
+    truncate_arguments(&mut arguments, MAX_ARGUMENT_BYTES);
+    arguments.iter().map(|argument| escape(argument)).collect()
 }
 
 /// Bytes of a guest as text. What is no plain text is escaped, so that no two of them look the same.
-fn text(bytes: &[u8]) -> String {
-    let is_plain = |text: &&str| text.chars().all(|letter| nova_profile::is_plain(letter) && letter != '\\');
+fn escape(bytes: &[u8]) -> String {
+    let is_plain = |text: &&str| text.chars().all(|ch| nova_profile::is_printable_char(ch) && ch != '\\');
     let plain = std::str::from_utf8(bytes).ok().filter(is_plain);
     plain.map_or_else(|| bytes.escape_ascii().to_string(), str::to_owned)
 }
 
 /// The bytes that [`text`] made a text of.
-fn bytes(text: &str) -> Vec<u8> {
+fn unescape(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
+    let mut input = text.bytes();
+    while let Some(byte) = input.next() {
         if byte != b'\\' {
             bytes.push(byte);
             continue;
         }
-        let escaped = match rest.next() {
+        let escaped = match input.next() {
             Some(b'n') => Some(b'\n'),
             Some(b'r') => Some(b'\r'),
             Some(b't') => Some(b'\t'),
-            Some(b'x') => hex_digit(rest.next()).zip(hex_digit(rest.next())).map(|(high, low)| (high << 4) | low),
+            Some(b'x') => hex_digit(input.next()).zip(hex_digit(input.next())).map(|(high, low)| (high << 4) | low),
             other => other,
         };
         bytes.extend(escaped);
@@ -212,35 +212,35 @@ fn hex_digit(digit: Option<u8>) -> Option<u8> {
 mod tests {
     use super::*;
 
-    fn ruling() -> Ruling {
-        Ruling { errno: 1, verdict: Verdict::Deny, reason: "no_profile", profile: "".into() }
+    fn outcome() -> SyscallOutcome {
+        SyscallOutcome { errno: 1, verdict: Verdict::Deny, reason: "no_profile", profile: "".into() }
     }
 
-    fn again(call: &Call) -> Option<Call> {
-        let line = serde_json::to_string(&Event::new("syscall", &ruling()).about(call)).expect("JSON");
-        assert!(line.chars().all(nova_profile::is_plain), "{line:?}");
-        serde_json::from_str::<Event>(&line).expect("the same").call()
+    fn round_trip(call: &PendingCall) -> Option<PendingCall> {
+        let line = serde_json::to_string(&AuditEvent::new("syscall", &outcome()).with_call(call)).expect("JSON");
+        assert!(line.chars().all(nova_profile::is_printable_char), "{line:?}");
+        serde_json::from_str::<AuditEvent>(&line).expect("the same").to_call()
     }
 
     #[test]
-    fn a_line_gives_back_the_call_that_it_was_written_for() {
-        let file = |path: &[u8], sha256| File { path: path.to_vec(), sha256 };
+    fn round_trips_through_audit_record() {
+        let file = |path: &[u8], sha256| ExecFile { path: path.to_vec(), sha256 };
         let files = vec![file(b"/a\xff\\x \"'\n", Some([7; 32])), file("/usr/bin/\u{e9}".as_bytes(), None)];
         let arguments = vec![b"-c".to_vec(), b"\x1b[2J".to_vec(), "\u{202e}".into()];
-        let start = Start { files, arguments, loader: b"/lib/ld.so".to_vec() };
-        for start in [None, Some(Start::default()), Some(start)] {
-            let registers = if start.is_none() { [1, 2, 3, 4, 5, u64::MAX] } else { [0; 6] };
-            let call = Call { id: 0, thread: 0, arch: 0xc000_003e, number: 59, registers, start };
-            assert_eq!(again(&call), Some(call));
+        let exec = ExecTarget { files, arguments, loader: b"/lib/ld.so".to_vec() };
+        for exec in [None, Some(ExecTarget::default()), Some(exec)] {
+            let registers = if exec.is_none() { [1, 2, 3, 4, 5, u64::MAX] } else { [0; 6] };
+            let call = PendingCall { id: 0, thread: 0, arch: 0xc000_003e, number: 59, registers, exec };
+            assert_eq!(round_trip(&call), Some(call));
         }
     }
 
     #[test]
-    fn long_arguments_are_cut_and_say_so() {
+    fn truncates_long_arguments() {
         let arguments = vec![vec![b'x'; 5000], vec![b'y'; 100]];
-        let start = Start { arguments, ..Start::default() };
-        let call = Call { id: 0, thread: 0, arch: 1, number: 59, registers: [0; 6], start: Some(start) };
-        let event = Event::new("syscall", &ruling()).about(&call);
-        assert_eq!(event.arguments, ["x".repeat(ARGUMENTS_KEPT - 103) + "...", "y".repeat(100)]);
+        let exec = ExecTarget { arguments, ..ExecTarget::default() };
+        let call = PendingCall { id: 0, thread: 0, arch: 1, number: 59, registers: [0; 6], exec: Some(exec) };
+        let event = AuditEvent::new("syscall", &outcome()).with_call(&call);
+        assert_eq!(event.arguments, ["x".repeat(MAX_ARGUMENT_BYTES - 103) + "...", "y".repeat(100)]);
     }
 }

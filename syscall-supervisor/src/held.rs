@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::event::Event;
+use crate::event::AuditEvent;
 
 /// The calls that wait now.
-pub(crate) struct Held {
+pub(crate) struct ApprovalQueue {
     /// How long each does; none: no call waits.
-    patience: Option<Duration>,
+    hold_timeout: Option<Duration>,
     state: Mutex<State>,
 }
 
 struct State {
     /// The id that was given last.
-    last: u64,
+    last_id: u64,
     calls: BTreeMap<u64, (HeldCall, oneshot::Sender<bool>)>,
 }
 
@@ -31,42 +31,42 @@ pub(crate) struct HeldCall {
     pub(crate) since: String,
     pub(crate) workload: String,
     #[serde(flatten)]
-    pub(crate) event: Event,
+    pub(crate) event: AuditEvent,
 }
 
 /// Takes a call off the list, however its waiting ends.
-struct Listed<'a> {
-    held: &'a Held,
+struct QueueGuard<'a> {
+    queue: &'a ApprovalQueue,
     id: u64,
 }
 
-impl Drop for Listed<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        self.held.state().calls.remove(&self.id);
+        self.queue.state().calls.remove(&self.id);
     }
 }
 
-impl Held {
+impl ApprovalQueue {
     /// None yet.
-    pub(crate) fn new(patience: Option<Duration>) -> Self {
+    pub(crate) fn new(hold_timeout: Option<Duration>) -> Self {
         // Ids begin with the time, so that a word on a call from before a restart lets no other call go on.
-        let start = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-        let last = u64::try_from(start).unwrap_or_default();
-        Self { patience, state: Mutex::new(State { last, calls: BTreeMap::new() }) }
+        let now_millis = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+        let last_id = u64::try_from(now_millis).unwrap_or_default();
+        Self { hold_timeout, state: Mutex::new(State { last_id, calls: BTreeMap::new() }) }
     }
 
     /// How long a call waits; none: no call does.
-    pub(crate) fn patience(&self) -> Option<Duration> {
-        self.patience
+    pub(crate) fn hold_timeout(&self) -> Option<Duration> {
+        self.hold_timeout
     }
 
     /// Waits for somebody's word. Silence is a no.
-    pub(crate) async fn may_go_on(&self, workload: &str, event: Event) -> bool {
-        let (word, told) = oneshot::channel();
-        let listed = Listed { held: self, id: self.list(workload, event, word) };
-        let word = timeout(self.patience.unwrap_or_default(), told).await;
-        drop(listed);
-        matches!(word, Ok(Ok(true)))
+    pub(crate) async fn wait_for_approval(&self, workload: &str, event: AuditEvent) -> bool {
+        let (tx, rx) = oneshot::channel();
+        let guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
+        let verdict = timeout(self.hold_timeout.unwrap_or_default(), rx).await;
+        drop(guard);
+        matches!(verdict, Ok(Ok(true)))
     }
 
     /// All of them, the first one first.
@@ -75,17 +75,17 @@ impl Held {
     }
 
     /// Gives somebody's word. Whether the call was still waiting for it.
-    pub(crate) fn answer(&self, id: u64, may_go_on: bool) -> bool {
-        let held = self.state().calls.remove(&id);
-        held.is_some_and(|(_, word)| word.send(may_go_on).is_ok())
+    pub(crate) fn resolve(&self, id: u64, allow: bool) -> bool {
+        let entry = self.state().calls.remove(&id);
+        entry.is_some_and(|(_, tx)| tx.send(allow).is_ok())
     }
 
-    fn list(&self, workload: &str, event: Event, word: oneshot::Sender<bool>) -> u64 {
+    fn enqueue(&self, workload: &str, event: AuditEvent, tx: oneshot::Sender<bool>) -> u64 {
         let mut state = self.state();
-        state.last += 1;
-        let id = state.last;
+        state.last_id += 1;
+        let id = state.last_id;
         let since = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        state.calls.insert(id, (HeldCall { id, since, workload: workload.to_owned(), event }, word));
+        state.calls.insert(id, (HeldCall { id, since, workload: workload.to_owned(), event }, tx));
         id
     }
 

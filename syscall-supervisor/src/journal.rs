@@ -8,34 +8,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_daemon::audit::{Lines, Log};
-use nova_daemon::bucket::Bucket;
-use nova_proto::syscalls::Call;
+use nova_daemon::audit::{RecordBuffer, AuditLog};
+use nova_daemon::bucket::TokenBucket;
+use nova_proto::syscalls::PendingCall;
 use serde::Serialize;
 
-use crate::endpoints::{App, Endpoint};
-use crate::event::{self, Event, Ruling, Verdict};
-use crate::judge::{reason, refusal};
+use crate::endpoints::{AppIdentity, Endpoint};
+use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
+use crate::judge::{reason, denial};
 
 /// The same thing is written once in this time, with how often it happened.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Different things of one guest that are remembered. One more drives out the one that was seen last longest ago.
-const REMEMBERED: usize = 128;
+const MAX_TRACKED_EVENTS: usize = 128;
 /// Minimum time between two summaries of events beyond a budget. This bounds their size, so they are not charged to the budget.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// What a budget is for; all of it can be used at once.
-const HOUR: Duration = Duration::from_hours(1);
+const QUOTA_WINDOW: Duration = Duration::from_hours(1);
 
 /// Ids of lines begin with the moment at which the process started, so that none comes twice.
-static START: LazyLock<u128> =
+static ID_PREFIX: LazyLock<u128> =
     LazyLock::new(|| SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis());
-static NEXT: AtomicU64 = AtomicU64::new(1);
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// Starts are told apart by a hash. No guest knows its keys, so none can hide one start behind another.
-static KEYS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+static EXEC_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// What makes two events the same.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Subject {
+pub(crate) struct EventKey {
     /// Kind of the event.
     pub(crate) kind: &'static str,
     /// Architecture and number of the call.
@@ -45,196 +45,196 @@ pub(crate) struct Subject {
     /// Path and hash of the program that it would start.
     pub(crate) program: Option<(Vec<u8>, Option<[u8; 32]>)>,
     /// Hash of all that is told of that start, with its arguments.
-    pub(crate) start: Option<u64>,
+    pub(crate) exec_hash: Option<u64>,
     /// What became of it.
-    pub(crate) ruling: Ruling,
+    pub(crate) outcome: SyscallOutcome,
 }
 
-impl Subject {
+impl EventKey {
     /// Something that is about no call.
-    pub(crate) fn new(kind: &'static str, ruling: Ruling) -> Self {
-        Self { kind, call: (0, 0), registers: Vec::new(), program: None, start: None, ruling }
+    pub(crate) fn new(kind: &'static str, outcome: SyscallOutcome) -> Self {
+        Self { kind, call: (0, 0), registers: Vec::new(), program: None, exec_hash: None, outcome }
     }
 
     /// A call that was decided.
-    pub(crate) fn of(call: &Call, ruling: Ruling) -> Self {
-        let program = call.start.as_ref().and_then(|start| start.files.first());
+    pub(crate) fn for_call(call: &PendingCall, outcome: SyscallOutcome) -> Self {
+        let program = call.exec.as_ref().and_then(|exec| exec.files.first());
         Self {
             kind: "syscall",
             call: (call.arch, call.number),
-            registers: event::telling(call),
+            registers: event::significant_args(call),
             program: program.map(|file| (file.path.clone(), file.sha256)),
-            start: call.start.as_ref().map(|start| KEYS.hash_one(start)),
-            ruling,
+            exec_hash: call.exec.as_ref().map(|exec| EXEC_HASHER.hash_one(exec)),
+            outcome,
         }
     }
 }
 
 /// Something that happened, once or more often.
-pub(crate) struct Seen {
+pub(crate) struct EventStats {
     /// What the log says of it.
-    pub(crate) event: Event,
+    pub(crate) event: AuditEvent,
     /// Its last line; empty: none was written.
     pub(crate) id: String,
     /// How often.
     pub(crate) count: u64,
     /// When it happened last.
-    pub(crate) last: SystemTime,
+    pub(crate) last_seen: SystemTime,
     /// How often since its last line.
     unwritten: u64,
-    written: Option<Instant>,
+    written_at: Option<Instant>,
 }
 
 /// The log, as one guest fills it.
 pub(crate) struct Journal {
     node: String,
     endpoint: Endpoint,
-    log: Log,
+    log: AuditLog,
     bytes_per_second: u64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    lines: Lines,
-    seen: HashMap<Subject, Seen>,
+    buffer: RecordBuffer,
+    recent: HashMap<EventKey, EventStats>,
     /// Refusals that were driven out of `seen`, summed up whatever their arguments were.
-    refused: HashMap<Subject, Seen>,
-    budgets: Budgets,
+    evicted_denials: HashMap<EventKey, EventStats>,
+    quotas: LogQuotas,
 }
 
 #[derive(Default)]
-struct Budgets {
-    allowed: Budget,
-    denied: Budget,
+struct LogQuotas {
+    allowed: LogQuota,
+    denied: LogQuota,
 }
 
 /// The log space of one class of events.
-struct Budget {
-    bytes: Bucket,
+struct LogQuota {
+    bytes: TokenBucket,
     /// Events without a line since the last summary.
-    left_out: u64,
-    summarized: Option<Instant>,
+    dropped: u64,
+    summarized_at: Option<Instant>,
 }
 
 #[derive(Serialize)]
-struct Line<'a> {
+struct AuditRecord<'a> {
     time: String,
     id: &'a str,
     node: &'a str,
     #[serde(flatten)]
-    app: &'a App,
+    app: &'a AppIdentity,
     pod_uid: &'a str,
     generation: u64,
     #[serde(flatten)]
-    event: &'a Event,
+    event: &'a AuditEvent,
     count: u64,
 }
 
 impl Journal {
     /// For the lines of this endpoint, whose allowed and denied calls may each take so many bytes an hour.
-    pub(crate) fn new(log: &Log, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
+    pub(crate) fn new(log: &AuditLog, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
         Self {
             node: node.to_owned(),
             endpoint: endpoint.clone(),
             log: log.clone(),
-            bytes_per_second: bytes_per_hour / HOUR.as_secs(),
+            bytes_per_second: bytes_per_hour / QUOTA_WINDOW.as_secs(),
             state: Mutex::default(),
         }
     }
 
     /// Notes that something happened `count` times. It is on its way into the file when this returns, or counted.
-    pub(crate) fn note(&self, subject: Subject, count: u64, event: impl FnOnce(Event) -> Event) {
+    pub(crate) fn record(&self, key: EventKey, count: u64, build_event: impl FnOnce(AuditEvent) -> AuditEvent) {
         let mut state = self.lock();
-        if !state.seen.contains_key(&subject) && state.seen.len() >= REMEMBERED {
-            self.forget_one(&mut state);
+        if !state.recent.contains_key(&key) && state.recent.len() >= MAX_TRACKED_EVENTS {
+            self.evict_oldest(&mut state);
         }
-        let State { lines, seen, budgets, .. } = &mut *state;
-        let (kind, ruling) = (subject.kind, subject.ruling.clone());
-        let entry = seen.entry(subject).or_insert_with(|| Seen::new(event(Event::new(kind, &ruling))));
+        let State { buffer, recent, quotas, .. } = &mut *state;
+        let (kind, outcome) = (key.kind, key.outcome.clone());
+        let entry = recent.entry(key).or_insert_with(|| EventStats::new(build_event(AuditEvent::new(kind, &outcome))));
         entry.count = entry.count.saturating_add(count);
         entry.unwritten = entry.unwritten.saturating_add(count);
-        entry.last = SystemTime::now();
+        entry.last_seen = SystemTime::now();
         if entry.is_due() {
-            self.write(lines, entry, budgets);
+            self.write(buffer, entry, quotas);
         }
     }
 
     /// Writes what was only counted for long enough. Called every second.
     pub(crate) fn tick(&self) {
-        self.catch_up(Seen::is_due, false);
+        self.flush_counts(EventStats::is_due, false);
     }
 
     /// Writes all that was only counted, and in any case how much had no room.
     pub(crate) fn finish(&self) {
-        self.catch_up(|_| true, true);
+        self.flush_counts(|_| true, true);
     }
 
     /// What `what` makes of all that is remembered.
-    pub(crate) fn seen<T>(&self, what: impl Fn(&Seen) -> Option<T>) -> Vec<T> {
+    pub(crate) fn filter_map_events<T>(&self, f: impl Fn(&EventStats) -> Option<T>) -> Vec<T> {
         let state = self.lock();
-        state.seen.values().chain(state.refused.values()).filter_map(what).collect()
+        state.recent.values().chain(state.evicted_denials.values()).filter_map(f).collect()
     }
 
-    fn catch_up(&self, is_due: impl Fn(&Seen) -> bool, is_last: bool) {
+    fn flush_counts(&self, is_due: impl Fn(&EventStats) -> bool, is_final: bool) {
         let mut state = self.lock();
-        let State { lines, seen, budgets, .. } = &mut *state;
-        for entry in seen.values_mut().filter(|entry| entry.unwritten > 0 && is_due(entry)) {
-            self.write(lines, entry, budgets);
+        let State { buffer, recent, quotas, .. } = &mut *state;
+        for entry in recent.values_mut().filter(|entry| entry.unwritten > 0 && is_due(entry)) {
+            self.write(buffer, entry, quotas);
         }
-        for (verdict, budget) in [(Verdict::Allow, &mut budgets.allowed), (Verdict::Deny, &mut budgets.denied)] {
-            if budget.left_out > 0 && (is_last || budget.summarized.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL)) {
-                let mut summary = Seen::new(Event::new("left_out", &Ruling { verdict, ..refusal(reason::LOG_BUDGET) }));
-                summary.unwritten = std::mem::take(&mut budget.left_out);
-                budget.summarized = Some(Instant::now());
-                self.append(lines, &mut summary);
+        for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
+            if quota.dropped > 0 && (is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL)) {
+                let mut summary = EventStats::new(AuditEvent::new("left_out", &SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) }));
+                summary.unwritten = std::mem::take(&mut quota.dropped);
+                quota.summarized_at = Some(Instant::now());
+                self.append(buffer, &mut summary);
             }
         }
-        self.log.tick(lines);
+        self.log.tick(buffer);
     }
 
-    fn forget_one(&self, state: &mut State) {
-        let Some((subject, mut seen)) = take_oldest(&mut state.seen) else { return };
-        if seen.unwritten > 0 {
-            self.write(&mut state.lines, &mut seen, &mut state.budgets);
+    fn evict_oldest(&self, state: &mut State) {
+        let Some((key, mut stats)) = take_oldest(&mut state.recent) else { return };
+        if stats.unwritten > 0 {
+            self.write(&mut state.buffer, &mut stats, &mut state.quotas);
         }
-        if subject.ruling.verdict == Verdict::Deny {
-            state.sum_up(Subject { start: None, ..subject }, seen);
+        if key.outcome.verdict == Verdict::Deny {
+            state.add_evicted_denial(EventKey { exec_hash: None, ..key }, stats);
         }
     }
 
     /// Writes a line with how often it happened, or counts that as left out.
-    fn write(&self, lines: &mut Lines, seen: &mut Seen, budgets: &mut Budgets) {
-        let is_denial = seen.event.verdict == Verdict::Deny.as_str();
-        let budget = if is_denial { &mut budgets.denied } else { &mut budgets.allowed };
-        if budget.bytes.used() < HOUR {
-            let written = self.append(lines, seen);
+    fn write(&self, buffer: &mut RecordBuffer, stats: &mut EventStats, quotas: &mut LogQuotas) {
+        let is_denial = stats.event.verdict == Verdict::Deny.as_str();
+        let quota = if is_denial { &mut quotas.denied } else { &mut quotas.allowed };
+        if quota.bytes.time_to_refill() < QUOTA_WINDOW {
+            let len = self.append(buffer, stats);
             // Only counted: nobody waits for it.
-            let _ = budget.bytes.take(written as u64, self.bytes_per_second);
+            let _ = quota.bytes.acquire(len as u64, self.bytes_per_second);
         } else {
-            seen.written = Some(Instant::now());
-            budget.left_out = budget.left_out.saturating_add(std::mem::take(&mut seen.unwritten));
+            stats.written_at = Some(Instant::now());
+            quota.dropped = quota.dropped.saturating_add(std::mem::take(&mut stats.unwritten));
         }
     }
 
     /// Returns the length of the line in bytes.
-    fn append(&self, lines: &mut Lines, seen: &mut Seen) -> usize {
-        let count = std::mem::take(&mut seen.unwritten);
-        seen.written = Some(Instant::now());
-        seen.id = format!("{:x}-{:x}", *START, NEXT.fetch_add(1, Ordering::Relaxed));
-        let line = Line {
+    fn append(&self, buffer: &mut RecordBuffer, stats: &mut EventStats) -> usize {
+        let count = std::mem::take(&mut stats.unwritten);
+        stats.written_at = Some(Instant::now());
+        stats.id = format!("{:x}-{:x}", *ID_PREFIX, NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let record = AuditRecord {
             time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
-            id: &seen.id,
+            id: &stats.id,
             node: &self.node,
             app: &self.endpoint.app,
             pod_uid: self.endpoint.pod_uid.as_str(),
             generation: self.endpoint.generation,
-            event: &seen.event,
+            event: &stats.event,
             count,
         };
-        self.log.append(lines, true, |to| {
-            serde_json::to_writer(&mut *to, &line)?;
-            to.push(b'\n');
+        self.log.append(buffer, true, |out| {
+            serde_json::to_writer(&mut *out, &record)?;
+            out.push(b'\n');
             serde_json::Result::Ok(())
         })
     }
@@ -247,23 +247,23 @@ impl Journal {
 
 impl State {
     /// Keeps how often something was refused whose lines are forgotten.
-    fn sum_up(&mut self, subject: Subject, seen: Seen) {
-        let before = self.refused.remove(&subject).map_or(0, |sum| sum.count);
-        if self.refused.len() >= REMEMBERED {
-            take_oldest(&mut self.refused);
+    fn add_evicted_denial(&mut self, key: EventKey, stats: EventStats) {
+        let previous = self.evicted_denials.remove(&key).map_or(0, |sum| sum.count);
+        if self.evicted_denials.len() >= MAX_TRACKED_EVENTS {
+            take_oldest(&mut self.evicted_denials);
         }
-        self.refused.insert(subject, Seen { count: seen.count.saturating_add(before), ..seen });
+        self.evicted_denials.insert(key, EventStats { count: stats.count.saturating_add(previous), ..stats });
     }
 }
 
-fn take_oldest(seen: &mut HashMap<Subject, Seen>) -> Option<(Subject, Seen)> {
-    let oldest = seen.iter().min_by_key(|(_, seen)| seen.last).map(|(subject, _)| subject.clone());
-    oldest.and_then(|subject| seen.remove_entry(&subject))
+fn take_oldest(events: &mut HashMap<EventKey, EventStats>) -> Option<(EventKey, EventStats)> {
+    let oldest = events.iter().min_by_key(|(_, stats)| stats.last_seen).map(|(key, _)| key.clone());
+    oldest.and_then(|key| events.remove_entry(&key))
 }
 
-impl Default for Budget {
+impl Default for LogQuota {
     fn default() -> Self {
-        Self { bytes: Bucket::holding(HOUR), left_out: 0, summarized: None }
+        Self { bytes: TokenBucket::with_window(QUOTA_WINDOW), dropped: 0, summarized_at: None }
     }
 }
 
@@ -271,17 +271,17 @@ impl Drop for Journal {
     /// A connection that was ended from outside may have noted something at last.
     fn drop(&mut self) {
         self.finish();
-        self.log.finish(std::mem::take(&mut self.lock().lines));
+        self.log.finish(std::mem::take(&mut self.lock().buffer));
     }
 }
 
-impl Seen {
-    fn new(event: Event) -> Self {
-        Self { event, id: String::new(), count: 0, last: SystemTime::now(), unwritten: 0, written: None }
+impl EventStats {
+    fn new(event: AuditEvent) -> Self {
+        Self { event, id: String::new(), count: 0, last_seen: SystemTime::now(), unwritten: 0, written_at: None }
     }
 
     fn is_due(&self) -> bool {
-        self.written.is_none_or(|written| written.elapsed() >= AGAIN_AFTER)
+        self.written_at.is_none_or(|written_at| written_at.elapsed() >= DEDUP_INTERVAL)
     }
 }
 
@@ -289,12 +289,12 @@ impl Seen {
 mod tests {
     use nova_model::{Backend, Guest};
     use nova_proto::ids::{BootToken, PodUid, TenantId, WorkloadId};
-    use nova_proto::syscalls::Start;
+    use nova_proto::syscalls::ExecTarget;
 
     use super::*;
 
     fn endpoint() -> Endpoint {
-        let app = App {
+        let app = AppIdentity {
             tenant: TenantId::new("t").expect("a name"),
             workload: WorkloadId::new("app").expect("a name"),
             image: None,
@@ -304,14 +304,14 @@ mod tests {
     }
 
     /// What is in the log after `fill`, as (kind, count).
-    fn written(bytes_per_hour: u64, fill: impl FnOnce(&Journal)) -> (usize, Vec<(String, u64)>) {
+    fn run_journal(bytes_per_hour: u64, fill: impl FnOnce(&Journal)) -> (usize, Vec<(String, u64)>) {
         let dir = tempfile::tempdir().expect("a folder");
-        let purpose = nova_daemon::audit::Purpose { name: "a log", while_it_fails: "nothing happens" };
-        let log = Log::open(&dir.path().join("log"), purpose).expect("opened");
+        let description = nova_daemon::audit::LogDescription { name: "a log", impact: "nothing happens" };
+        let log = AuditLog::open(&dir.path().join("log"), description).expect("opened");
         let journal = Journal::new(&log, "node-1", &endpoint(), bytes_per_hour);
         fill(&journal);
         drop(journal);
-        assert_eq!(log.flush(&mut Lines::default()), Some(0));
+        assert_eq!(log.flush(&mut RecordBuffer::default()), Some(0));
         let text = std::fs::read_to_string(dir.path().join("log")).expect("a log");
         let line = |line| {
             let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
@@ -320,48 +320,48 @@ mod tests {
         (text.len(), text.lines().map(line).collect())
     }
 
-    fn call(number: u32) -> Subject {
-        Subject { call: (1, number), ..Subject::new("syscall", refusal(reason::NO_PROFILE)) }
+    fn syscall_key(number: u32) -> EventKey {
+        EventKey { call: (1, number), ..EventKey::new("syscall", denial(reason::NO_PROFILE)) }
     }
 
     #[test]
-    fn the_same_thing_is_written_once_and_then_with_a_count() {
-        let (_, lines) = written(1 << 20, |journal| (0..1000).for_each(|_| journal.note(call(7), 1, |event| event)));
-        assert_eq!(lines, [("syscall".to_owned(), 1), ("syscall".to_owned(), 999)]);
+    fn aggregates_repeated_events() {
+        let (_, records) = run_journal(1 << 20, |journal| (0..1000).for_each(|_| journal.record(syscall_key(7), 1, |event| event)));
+        assert_eq!(records, [("syscall".to_owned(), 1), ("syscall".to_owned(), 999)]);
     }
 
-    fn start(argument: &str) -> Call {
-        let start = Start { arguments: vec![argument.as_bytes().to_vec()], ..Start::default() };
-        Call { id: 1, thread: 1, arch: 1, number: 59, registers: [0; 6], start: Some(start) }
+    fn exec_call(argument: &str) -> PendingCall {
+        let exec = ExecTarget { arguments: vec![argument.as_bytes().to_vec()], ..ExecTarget::default() };
+        PendingCall { id: 1, thread: 1, arch: 1, number: 59, registers: [0; 6], exec: Some(exec) }
     }
 
     #[test]
-    fn starts_that_differ_in_their_arguments_are_two_events_and_their_sum_stays_right() {
-        let note = |journal: &Journal, argument: &str| {
-            let call = start(argument);
-            journal.note(Subject::of(&call, refusal(reason::NO_PROFILE)), 1, |event| event.about(&call));
+    fn distinguishes_execs_by_arguments() {
+        let record = |journal: &Journal, argument: &str| {
+            let call = exec_call(argument);
+            journal.record(EventKey::for_call(&call, denial(reason::NO_PROFILE)), 1, |event| event.with_call(&call));
         };
-        let (_, lines) = written(1 << 20, |journal| ["a", "b", "a"].into_iter().for_each(|one| note(journal, one)));
-        assert_eq!(lines, vec![("syscall".to_owned(), 1); 3], "a, b, and a once more");
-        written(1 << 20, |journal| {
-            (0..1000).for_each(|number| note(journal, &number.to_string()));
-            assert_eq!(journal.seen(|seen| Some(seen.count)).iter().sum::<u64>(), 1000);
+        let (_, records) = run_journal(1 << 20, |journal| ["a", "b", "a"].into_iter().for_each(|argument| record(journal, argument)));
+        assert_eq!(records, vec![("syscall".to_owned(), 1); 3], "a, b, and a once more");
+        run_journal(1 << 20, |journal| {
+            (0..1000).for_each(|number| record(journal, &number.to_string()));
+            assert_eq!(journal.filter_map_events(|stats| Some(stats.count)).iter().sum::<u64>(), 1000);
         });
     }
 
     #[test]
-    fn beyond_its_budget_a_guest_has_no_lines_but_every_event_counts() {
-        let budget = 64 * 1024;
-        let (bytes, lines) = written(budget, |journal| {
-            let note = || (0..10_000).for_each(|number| journal.note(call(number), 1, |event| event));
-            note();
+    fn counts_events_beyond_quota() {
+        let quota = 64 * 1024;
+        let (bytes, records) = run_journal(quota, |journal| {
+            let record = || (0..10_000).for_each(|number| journal.record(syscall_key(number), 1, |event| event));
+            record();
             journal.tick();
-            assert_eq!(journal.lock().budgets.denied.left_out, 0, "summarized although the budget is exhausted");
-            note();
+            assert_eq!(journal.lock().quotas.denied.dropped, 0, "summarized although the budget is exhausted");
+            record();
         });
-        let sum: u64 = lines.iter().map(|(_, count)| count).sum();
+        let sum: u64 = records.iter().map(|(_, count)| count).sum();
         assert_eq!(sum, 20_000);
-        assert_eq!(lines.last().map(|(kind, _)| kind.as_str()), Some("left_out"), "told although there is no room");
-        assert!((bytes as u64) < 3 * budget, "{bytes}");
+        assert_eq!(records.last().map(|(kind, _)| kind.as_str()), Some("left_out"), "told although there is no room");
+        assert!((bytes as u64) < 3 * quota, "{bytes}");
     }
 }

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::audit::Log;
-use nova_profile::{Arch, Decision, Reason};
-use nova_proto::syscalls::{Call, Plan};
+use nova_daemon::audit::AuditLog;
+use nova_profile::{Arch, SyscallDecision, SyscallReason};
+use nova_proto::syscalls::{PendingCall, LaunchPlan};
 
-use crate::endpoints::App;
-use crate::event::{Event, Ruling, Verdict};
-use crate::held::Held;
-use crate::profiles::{Approved, Profiles};
+use crate::endpoints::AppIdentity;
+use crate::event::{AuditEvent, SyscallOutcome, Verdict};
+use crate::held::ApprovalQueue;
+use crate::profiles::{ApprovedProfile, ProfileStore};
 
 /// What a call fails with that no profile decides on.
 const EPERM: u16 = 1;
@@ -43,116 +43,116 @@ pub(crate) mod reason {
 }
 
 /// Decides for all apps of the node.
-pub(crate) struct Judge {
-    profiles: Arc<Profiles>,
+pub(crate) struct SyscallDecider {
+    profiles: Arc<ProfileStore>,
     /// Whether what nobody approved goes on.
-    records: bool,
+    record_mode: bool,
     /// Calls that wait for people.
-    pub(crate) held: Held,
+    pub(crate) approvals: ApprovalQueue,
     /// The log without which nothing goes on.
-    needed: Option<Log>,
+    required_log: Option<AuditLog>,
 }
 
 /// A program does not start.
-pub(crate) struct NoPlan {
+pub(crate) struct LaunchError {
     /// For the log.
     pub(crate) reason: &'static str,
     /// For people.
-    pub(crate) why: String,
+    pub(crate) message: String,
 }
 
-impl Judge {
+impl SyscallDecider {
     /// Decides by `profiles`, and while `needed` can be written.
-    pub(crate) fn new(profiles: &Arc<Profiles>, records: bool, hold: Option<Duration>, needed: Option<Log>) -> Self {
-        Self { profiles: Arc::clone(profiles), records, held: Held::new(hold), needed }
+    pub(crate) fn new(profiles: &Arc<ProfileStore>, record_mode: bool, hold: Option<Duration>, required_log: Option<AuditLog>) -> Self {
+        Self { profiles: Arc::clone(profiles), record_mode, approvals: ApprovalQueue::new(hold), required_log }
     }
 
     /// Whether this node records.
-    pub(crate) fn records(&self) -> bool {
-        self.records
+    pub(crate) fn is_recording(&self) -> bool {
+        self.record_mode
     }
 
     /// The profile that this app runs under.
-    pub(crate) fn profile(&self, app: &App) -> Option<Arc<Approved>> {
-        self.profiles.of(app)
+    pub(crate) fn profile(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
+        self.profiles.get(app)
     }
 
     /// The newest profile of this app, in force or not, and the serial that the next one needs.
-    pub(crate) fn newest(&self, app: &App) -> (Option<PathBuf>, u64) {
+    pub(crate) fn newest_profile(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
         self.profiles.newest(app)
     }
 
     /// Under which filter a program of this app starts.
-    pub(crate) fn start(&self, app: &App, arch: u32) -> Result<Plan, NoPlan> {
-        if self.is_off_record() {
-            let why = "the log of the node's syscall supervisor cannot be written; free space on its disk".to_owned();
-            return Err(NoPlan { reason: reason::LOG_UNWRITABLE, why });
+    pub(crate) fn launch_plan(&self, app: &AppIdentity, arch: u32) -> Result<LaunchPlan, LaunchError> {
+        if self.is_log_unwritable() {
+            let message = "the log of the node's syscall supervisor cannot be written; free space on its disk".to_owned();
+            return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
         }
         let Some(arch) = Arch::from_audit(arch) else {
-            let why = format!("the guest's architecture {arch:#x} has no filters; use x86-64 or aarch64");
-            return Err(NoPlan { reason: reason::FOREIGN_ARCH, why });
+            let message = format!("the guest's architecture {arch:#x} has no filters; use x86-64 or aarch64");
+            return Err(LaunchError { reason: reason::FOREIGN_ARCH, message });
         };
-        if self.records {
+        if self.record_mode {
             return Ok(nova_profile::plan_for_recording(arch));
         }
-        let approved = self.profile(app).ok_or_else(|| NoPlan { reason: reason::NO_PROFILE, why: missing(app) })?;
-        let hold = self.held.patience().unwrap_or_default().as_millis();
-        Ok(Plan { hold_ms: u32::try_from(hold).unwrap_or(u32::MAX), ..approved.profile.plan(arch) })
+        let approved = self.profile(app).ok_or_else(|| LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) })?;
+        let hold = self.approvals.hold_timeout().unwrap_or_default().as_millis();
+        Ok(LaunchPlan { hold_ms: u32::try_from(hold).unwrap_or(u32::MAX), ..approved.profile.plan(arch) })
     }
 
     /// Whether a call of this app goes on.
-    pub(crate) fn call(&self, app: &App, call: &Call) -> Ruling {
-        if self.is_off_record() { refusal(reason::LOG_UNWRITABLE) } else { self.ruling(app, call) }
+    pub(crate) fn decide(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
+        if self.is_log_unwritable() { denial(reason::LOG_UNWRITABLE) } else { self.evaluate(app, call) }
     }
 
     /// The same, whatever the log does.
-    pub(crate) fn ruling(&self, app: &App, call: &Call) -> Ruling {
-        if self.records {
-            return ruling(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
+    pub(crate) fn evaluate(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
+        if self.record_mode {
+            return to_outcome(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
         }
         match self.profile(app) {
-            Some(approved) => ruling(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
-            None => refusal(reason::NO_PROFILE),
+            Some(approved) => to_outcome(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
+            None => denial(reason::NO_PROFILE),
         }
     }
 
     /// Whether people are asked before a call fails: only about what is missing in the profile, and could stand there.
-    pub(crate) fn asks_people(&self, call: &Call, ruling: &Ruling) -> bool {
-        let is_missing = [Reason::CallNotListed, Reason::ProgramNotListed].map(Reason::as_str).contains(&ruling.reason);
-        self.held.patience().is_some() && is_missing && nova_profile::could_allow(call)
+    pub(crate) fn should_hold(&self, call: &PendingCall, outcome: &SyscallOutcome) -> bool {
+        let is_unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed].map(SyscallReason::as_str).contains(&outcome.reason);
+        self.approvals.hold_timeout().is_some() && is_unlisted && nova_profile::could_allow(call)
     }
 
     /// What becomes of such a call, when somebody has said it or nobody has in time.
-    pub(crate) async fn ask_people(&self, app: &App, call: &Call, ruling: Ruling) -> Ruling {
-        let event = Event::new("syscall", &ruling).about(call);
-        if !self.held.may_go_on(app.workload.as_str(), event).await {
-            return ruling;
+    pub(crate) async fn hold_for_approval(&self, app: &AppIdentity, call: &PendingCall, outcome: SyscallOutcome) -> SyscallOutcome {
+        let event = AuditEvent::new("syscall", &outcome).with_call(call);
+        if !self.approvals.wait_for_approval(app.workload.as_str(), event).await {
+            return outcome;
         }
         // The log may have failed since the call came.
-        if self.is_off_record() {
-            return refusal(reason::LOG_UNWRITABLE);
+        if self.is_log_unwritable() {
+            return denial(reason::LOG_UNWRITABLE);
         }
-        Ruling { errno: 0, verdict: Verdict::Allow, reason: reason::ALLOWED_BY_OPERATOR, ..ruling }
+        SyscallOutcome { errno: 0, verdict: Verdict::Allow, reason: reason::ALLOWED_BY_OPERATOR, ..outcome }
     }
 
-    fn is_off_record(&self) -> bool {
-        self.needed.as_ref().is_some_and(|log| !log.is_writable())
+    fn is_log_unwritable(&self) -> bool {
+        self.required_log.as_ref().is_some_and(|log| !log.is_writable())
     }
 }
 
 /// Something that no profile decides on fails.
-pub(crate) fn refusal(reason: &'static str) -> Ruling {
-    Ruling { errno: EPERM, verdict: Verdict::Deny, reason, profile: "".into() }
+pub(crate) fn denial(reason: &'static str) -> SyscallOutcome {
+    SyscallOutcome { errno: EPERM, verdict: Verdict::Deny, reason, profile: "".into() }
 }
 
-fn ruling(decision: &Decision, otherwise: Verdict, profile: Arc<str>) -> Ruling {
-    let verdict = if decision.errno == 0 { otherwise } else { Verdict::Deny };
-    Ruling { errno: decision.errno, verdict, reason: decision.reason.as_str(), profile }
+fn to_outcome(decision: &SyscallDecision, allow_verdict: Verdict, profile: Arc<str>) -> SyscallOutcome {
+    let verdict = if decision.errno == 0 { allow_verdict } else { Verdict::Deny };
+    SyscallOutcome { errno: decision.errno, verdict, reason: decision.reason.as_str(), profile }
 }
 
 /// Why nothing starts, and what to do.
-pub(crate) fn missing(app: &App) -> String {
-    let App { tenant, workload, image } = app;
+pub(crate) fn missing_profile_message(app: &AppIdentity) -> String {
+    let AppIdentity { tenant, workload, image } = app;
     let Some(image) = image else {
         return format!(
             "workload {workload} of tenant {tenant} has no image in the endpoints file; write image: sha256:..."

@@ -25,5 +25,5 @@ mod tally;
 
 pub use cli::run;
 pub use config::{Config, ProfileConfig};
-pub use endpoints::App;
-pub use profiles::Profiles;
+pub use endpoints::AppIdentity;
+pub use profiles::ProfileStore;

@@ -3,25 +3,25 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
-use crate::endpoints::App;
-use crate::event::{Event, Verdict};
+use crate::endpoints::AppIdentity;
+use crate::event::{AuditEvent, Verdict};
 use crate::journal::Journal;
 
 /// Sums of one workload that are kept. One more drives out the one that grew last longest ago.
-const OF_A_WORKLOAD: usize = 256;
+const MAX_GROUPS_PER_WORKLOAD: usize = 256;
 /// Workloads without a guest that are remembered. One more drives out the one that ended first.
-const ENDED: usize = 1000;
+const MAX_REMOVED_WORKLOADS: usize = 1000;
 
 /// Workload, call, program and reason.
-pub(crate) type Same = (String, String, String, String);
+pub(crate) type DenialKey = (String, String, String, String);
 
 /// Refusals that are the same.
 #[derive(Clone)]
-pub(crate) struct Sum {
+pub(crate) struct DenialTotal {
     /// Whose the last one was.
-    pub(crate) app: App,
+    pub(crate) app: AppIdentity,
     /// When that was.
-    pub(crate) last: SystemTime,
+    pub(crate) last_seen: SystemTime,
     /// Its audit line.
     pub(crate) id: String,
     /// How many there were.
@@ -30,60 +30,60 @@ pub(crate) struct Sum {
 
 /// All sums.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals {
-    sums: BTreeMap<Same, Sum>,
-    ended: VecDeque<String>,
+pub(crate) struct DenialTotals {
+    totals: BTreeMap<DenialKey, DenialTotal>,
+    removed_workloads: VecDeque<String>,
 }
 
-impl Refusals {
+impl DenialTotals {
     /// Adds what a guest was refused so far.
-    pub(crate) fn add(&mut self, app: &App, journal: &Journal) {
+    pub(crate) fn add(&mut self, app: &AppIdentity, journal: &Journal) {
         let workload = app.workload.as_str();
-        let denied = journal.seen(|seen| {
-            let Event { kind, call, verdict, reason, .. } = &seen.event;
+        let denied = journal.filter_map_events(|stats| {
+            let AuditEvent { kind, call, verdict, reason, .. } = &stats.event;
             let call = if call.is_empty() { kind } else { call };
-            let key = || (workload.to_owned(), call.clone(), seen.event.program().to_owned(), reason.clone());
-            let sum = || Sum { app: app.clone(), last: seen.last, id: seen.id.clone(), count: seen.count };
-            (verdict == Verdict::Deny.as_str()).then(|| (key(), sum()))
+            let key = || (workload.to_owned(), call.clone(), stats.event.program().to_owned(), reason.clone());
+            let total = || DenialTotal { app: app.clone(), last_seen: stats.last_seen, id: stats.id.clone(), count: stats.count };
+            (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
-        for (key, more) in denied {
-            let count = self.sums.get(&key).map_or(0, |sum| sum.count).saturating_add(more.count);
-            let newest = self.sums.remove(&key).filter(|sum| sum.last > more.last).unwrap_or(more);
-            self.sums.insert(key, Sum { count, ..newest });
+        for (key, added) in denied {
+            let count = self.totals.get(&key).map_or(0, |total| total.count).saturating_add(added.count);
+            let newest = self.totals.remove(&key).filter(|total| total.last_seen > added.last_seen).unwrap_or(added);
+            self.totals.insert(key, DenialTotal { count, ..newest });
         }
-        self.forget_oldest(workload);
+        self.evict_oldest(workload);
     }
 
     /// The same for a guest that has ended.
-    pub(crate) fn end(&mut self, app: &App, journal: &Journal) {
+    pub(crate) fn add_removed(&mut self, app: &AppIdentity, journal: &Journal) {
         self.add(app, journal);
-        self.ended.retain(|workload| workload != app.workload.as_str());
-        self.ended.push_back(app.workload.to_string());
-        if self.ended.len() > ENDED {
-            let forgotten = self.ended.pop_front();
-            self.sums.retain(|(workload, ..), _| Some(workload) != forgotten.as_ref());
+        self.removed_workloads.retain(|workload| workload != app.workload.as_str());
+        self.removed_workloads.push_back(app.workload.to_string());
+        if self.removed_workloads.len() > MAX_REMOVED_WORKLOADS {
+            let evicted = self.removed_workloads.pop_front();
+            self.totals.retain(|(workload, ..), _| Some(workload) != evicted.as_ref());
         }
     }
 
     /// Workloads that have had a guest.
-    pub(crate) fn ended(&self) -> impl Iterator<Item = &String> {
-        self.ended.iter()
+    pub(crate) fn removed_workloads(&self) -> impl Iterator<Item = &String> {
+        self.removed_workloads.iter()
     }
 
     /// All sums, the one that grew last first.
-    pub(crate) fn newest_first(self) -> Vec<(Same, Sum)> {
-        let mut sums: Vec<_> = self.sums.into_iter().collect();
-        sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.last));
-        sums
+    pub(crate) fn newest_first(self) -> Vec<(DenialKey, DenialTotal)> {
+        let mut totals: Vec<_> = self.totals.into_iter().collect();
+        totals.sort_by_key(|(_, total)| std::cmp::Reverse(total.last_seen));
+        totals
     }
 
-    fn forget_oldest(&mut self, workload: &str) {
-        let own = self.sums.iter().filter(|((of, ..), _)| of == workload);
-        let mut own: Vec<(SystemTime, Same)> = own.map(|(key, sum)| (sum.last, key.clone())).collect();
-        own.sort();
-        let too_many = own.len().saturating_sub(OF_A_WORKLOAD);
-        for (_, key) in own.into_iter().take(too_many) {
-            self.sums.remove(&key);
+    fn evict_oldest(&mut self, workload: &str) {
+        let groups = self.totals.iter().filter(|((owner, ..), _)| owner == workload);
+        let mut groups: Vec<(SystemTime, DenialKey)> = groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
+        groups.sort();
+        let excess = groups.len().saturating_sub(MAX_GROUPS_PER_WORKLOAD);
+        for (_, key) in groups.into_iter().take(excess) {
+            self.totals.remove(&key);
         }
     }
 }

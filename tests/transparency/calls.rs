@@ -7,7 +7,7 @@ use serde::Serialize;
 
 /// A request, and how many of it at once.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Call {
+pub(crate) struct RequestSpec {
     pub(crate) name: String,
     pub(crate) method: &'static str,
     pub(crate) target: String,
@@ -23,36 +23,36 @@ pub(crate) struct Call {
 pub(crate) const SIZES: [usize; 8] = [0, 1, 4095, 4096, 4097, 65_535, 1 << 20, 10_000_000];
 const QUICK_SIZES: [usize; 4] = [0, 1, 4097, 65_535];
 /// How the servers end a body.
-const ENDS: [&str; 6] = ["plain", "length", "pieces", "trailers", "late-trailers", "close"];
-const TRAILERS: (&str, &str) = ("TE", "trailers");
+const FRAMINGS: [&str; 6] = ["plain", "length", "pieces", "trailers", "late-trailers", "close"];
+const TE_TRAILERS: (&str, &str) = ("TE", "trailers");
 
 /// The calls of a row. Bodies are put into `folder`.
-pub(crate) fn all(folder: &Path, quick: bool) -> Vec<Call> {
+pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     let sizes: &[usize] = if quick { &QUICK_SIZES } else { &SIZES };
-    let mut calls = Vec::new();
+    let mut requests = Vec::new();
     for size in sizes {
-        calls.extend(ENDS.map(|end| get(&format!("/bytes/{size}/{end}")).with(TRAILERS)));
-        let file = folder.join(format!("body-{size}"));
+        requests.extend(FRAMINGS.map(|framing| get(&format!("/bytes/{size}/{framing}")).with_header(TE_TRAILERS)));
+        let file = dir.join(format!("body-{size}"));
         fs::write(&file, content(*size)).expect("written");
         for sized in [true, false] {
             let name = format!("upload {size}{}", if sized { "" } else { " without a length" });
             let body = file.display().to_string();
-            calls.push(Call { name, method: "POST", body, sized, ..get("/seen/upload") });
+            requests.push(RequestSpec { name, method: "POST", body, sized, ..get("/seen/upload") });
         }
     }
     for status in [200, 204, 206, 299, 304, 400, 401, 404, 418, 429, 500, 503, 599] {
-        calls.push(get(&format!("/status/{status}")));
+        requests.push(get(&format!("/status/{status}")));
     }
-    calls.extend(["/fields", "/moved", "/gzip", "/file"].map(get));
+    requests.extend(["/fields", "/moved", "/gzip", "/file"].map(get));
     if !quick {
         // Of servers that are spoken to in HTTP/2 it does not arrive yet.
-        calls.push(get("/early"));
+        requests.push(get("/early"));
     }
-    calls.extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).by("HEAD")));
-    calls.push(get("/file").with(("Range", "bytes=10-99")));
-    calls.push(get("/file").with(("Range", "bytes=-7")));
-    calls.push(get("/file").with(("Range", "bytes=99999-")));
-    calls.push(get("/file").with(("If-None-Match", "\"1\"")));
+    requests.extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).with_method("HEAD")));
+    requests.push(get("/file").with_header(("Range", "bytes=10-99")));
+    requests.push(get("/file").with_header(("Range", "bytes=-7")));
+    requests.push(get("/file").with_header(("Range", "bytes=99999-")));
+    requests.push(get("/file").with_header(("If-None-Match", "\"1\"")));
     let targets = [
         "/seen",
         "/seen/%7Euser/caf%C3%A9/a%20b",
@@ -63,16 +63,16 @@ pub(crate) fn all(folder: &Path, quick: bool) -> Vec<Call> {
         "/seen?",
         "/seen?url=http://a.test/?b=/../c",
     ];
-    calls.extend(targets.map(get));
-    calls.extend(["PUT", "PATCH", "DELETE", "OPTIONS"].map(|method| get("/seen/method").by(method)));
-    calls.extend(bursts("/bytes/4097/plain", quick));
-    calls
+    requests.extend(targets.map(get));
+    requests.extend(["PUT", "PATCH", "DELETE", "OPTIONS"].map(|method| get("/seen/method").with_method(method)));
+    requests.extend(bursts("/bytes/4097/plain", quick));
+    requests
 }
 
 /// What servers of files are asked for.
-pub(crate) fn files(quick: bool) -> Vec<Call> {
+pub(crate) fn for_file_server(quick: bool) -> Vec<RequestSpec> {
     let sizes: &[usize] = if quick { &QUICK_SIZES } else { &SIZES };
-    let mut calls: Vec<Call> = sizes.iter().map(|size| get(&format!("/{size}.bin"))).collect();
+    let mut requests: Vec<RequestSpec> = sizes.iter().map(|size| get(&format!("/{size}.bin"))).collect();
     let targets = [
         "/style.css",
         "/folder",
@@ -82,10 +82,10 @@ pub(crate) fn files(quick: bool) -> Vec<Call> {
         "/with%20space%2Bplus,(and)%20more~.bin",
         "/with%20space+plus,(and)%20more~.bin?v=1&w=/",
     ];
-    calls.extend(targets.map(get));
-    calls.extend(["/65535.bin", "/style.css", "/nothing", "/moved"].map(|path| get(path).by("HEAD")));
-    calls.extend(["POST", "PUT", "DELETE", "OPTIONS"].map(|method| get("/folder/index.html").by(method)));
-    let fields = [
+    requests.extend(targets.map(get));
+    requests.extend(["/65535.bin", "/style.css", "/nothing", "/moved"].map(|path| get(path).with_method("HEAD")));
+    requests.extend(["POST", "PUT", "DELETE", "OPTIONS"].map(|method| get("/folder/index.html").with_method(method)));
+    let headers = [
         ("Range", "bytes=10-99"),
         ("Range", "bytes=-7"),
         ("Range", "bytes=99999999-"),
@@ -93,15 +93,15 @@ pub(crate) fn files(quick: bool) -> Vec<Call> {
         ("If-Unmodified-Since", "Tue, 14 Nov 2000 22:13:20 GMT"),
         ("Accept-Encoding", "gzip"),
     ];
-    calls.extend(fields.map(|field| get("/65535.bin").with(field)));
-    calls.push(get("/style.css").with(("Accept-Encoding", "gzip")));
-    calls.extend(bursts("/4097.bin", quick));
-    calls
+    requests.extend(headers.map(|header| get("/65535.bin").with_header(header)));
+    requests.push(get("/style.css").with_header(("Accept-Encoding", "gzip")));
+    requests.extend(bursts("/4097.bin", quick));
+    requests
 }
 
-fn bursts(target: &'static str, quick: bool) -> impl Iterator<Item = Call> {
-    let times: &[usize] = if quick { &[32] } else { &[32, 200] };
-    times.iter().map(move |times| Call { times: *times, name: format!("{times} at once, {target}"), ..get(target) })
+fn bursts(target: &'static str, quick: bool) -> impl Iterator<Item = RequestSpec> {
+    let counts: &[usize] = if quick { &[32] } else { &[32, 200] };
+    counts.iter().map(move |count| RequestSpec { times: *count, name: format!("{count} at once, {target}"), ..get(target) })
 }
 
 /// The bytes of every body.
@@ -109,21 +109,21 @@ pub(crate) fn content(size: usize) -> Vec<u8> {
     (0..251).cycle().take(size).collect()
 }
 
-fn get(target: &str) -> Call {
+fn get(target: &str) -> RequestSpec {
     let (target, method) = (target.to_owned(), "GET");
-    Call { name: target.clone(), method, target, fields: Vec::new(), body: String::new(), sized: true, times: 1 }
+    RequestSpec { name: target.clone(), method, target, fields: Vec::new(), body: String::new(), sized: true, times: 1 }
 }
 
-impl Call {
-    fn by(self, method: &'static str) -> Self {
+impl RequestSpec {
+    fn with_method(self, method: &'static str) -> Self {
         Self { name: format!("{method} {}", self.name), method, ..self }
     }
 
-    fn with(mut self, field: (&'static str, &'static str)) -> Self {
-        if field != TRAILERS {
-            self.name = format!("{} {}: {}", self.name, field.0, field.1);
+    fn with_header(mut self, header: (&'static str, &'static str)) -> Self {
+        if header != TE_TRAILERS {
+            self.name = format!("{} {}: {}", self.name, header.0, header.1);
         }
-        self.fields.push(field);
+        self.fields.push(header);
         self
     }
 }

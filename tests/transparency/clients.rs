@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{Ended, PYTHON, go_clients, java_program, run, run_with, script};
+use nova_testkit::programs::{ProcessOutput, PYTHON, go_clients, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
-use crate::calls::Call;
+use crate::calls::RequestSpec;
 use crate::task::{Target, Task};
 use crate::tools::find;
 use crate::{curl, databases, git};
@@ -17,77 +17,77 @@ use crate::{curl, databases, git};
 pub(crate) struct Client {
     pub(crate) name: &'static str,
     pub(crate) http2: bool,
-    run: Run,
+    run: Runner,
 }
 
 #[derive(Clone, Copy)]
-enum Run {
+enum Runner {
     /// A program that takes `--task FILE`.
     Program(fn() -> Command),
-    Own(fn(&Task<'_>, &Path) -> Vec<Value>),
+    Custom(fn(&Task<'_>, &Path) -> Vec<Value>),
 }
 
 #[rustfmt::skip]
 pub(crate) const CLIENTS: &[Client] = &[
-    Client { name: "curl", http2: false, run: Run::Own(curl::calls) },
-    Client { name: "curl-h2", http2: true, run: Run::Own(curl::calls) },
-    Client { name: "node", http2: false, run: Run::Program(node) },
-    Client { name: "node-http2", http2: true, run: Run::Program(node) },
-    Client { name: "fetch", http2: false, run: Run::Program(fetch) },
-    Client { name: "requests", http2: false, run: Run::Program(requests) },
-    Client { name: "httpx", http2: false, run: Run::Program(httpx) },
-    Client { name: "httpx-h2", http2: true, run: Run::Program(httpx) },
-    Client { name: "java", http2: false, run: Run::Own(java) },
-    Client { name: "java-h2", http2: true, run: Run::Own(java) },
-    Client { name: "git", http2: false, run: Run::Own(git::client) },
-    Client { name: "git-h2", http2: true, run: Run::Own(git::client) },
-    Client { name: "grpc-go", http2: true, run: Run::Program(grpc_go) },
-    Client { name: "grpc-python", http2: true, run: Run::Program(grpc_python) },
-    Client { name: "redis-cli", http2: false, run: Run::Own(databases::redis_cli) },
-    Client { name: "psql", http2: false, run: Run::Own(databases::psql) },
-    Client { name: "go", http2: false, run: Run::Program(go) },
-    Client { name: "go-h2", http2: true, run: Run::Program(go) },
+    Client { name: "curl", http2: false, run: Runner::Custom(curl::run_requests) },
+    Client { name: "curl-h2", http2: true, run: Runner::Custom(curl::run_requests) },
+    Client { name: "node", http2: false, run: Runner::Program(node) },
+    Client { name: "node-http2", http2: true, run: Runner::Program(node) },
+    Client { name: "fetch", http2: false, run: Runner::Program(fetch) },
+    Client { name: "requests", http2: false, run: Runner::Program(requests) },
+    Client { name: "httpx", http2: false, run: Runner::Program(httpx) },
+    Client { name: "httpx-h2", http2: true, run: Runner::Program(httpx) },
+    Client { name: "java", http2: false, run: Runner::Custom(java) },
+    Client { name: "java-h2", http2: true, run: Runner::Custom(java) },
+    Client { name: "git", http2: false, run: Runner::Custom(git::client) },
+    Client { name: "git-h2", http2: true, run: Runner::Custom(git::client) },
+    Client { name: "grpc-go", http2: true, run: Runner::Program(grpc_go) },
+    Client { name: "grpc-python", http2: true, run: Runner::Program(grpc_python) },
+    Client { name: "redis-cli", http2: false, run: Runner::Custom(databases::redis_cli) },
+    Client { name: "psql", http2: false, run: Runner::Custom(databases::psql) },
+    Client { name: "go", http2: false, run: Runner::Program(go) },
+    Client { name: "go-h2", http2: true, run: Runner::Program(go) },
 ];
 
 impl Client {
-    pub(crate) fn named(name: &str) -> &'static Self {
+    pub(crate) fn by_name(name: &str) -> &'static Self {
         CLIENTS.iter().find(|client| client.name == name).unwrap_or_else(|| panic!("no client is called {name}"))
     }
 
     /// What it says it got: a line for each time that a call was made.
-    pub(crate) fn run(&self, target: &Target, http2: bool, calls: &[Call], folder: &Path) -> Vec<Value> {
+    pub(crate) fn run(&self, target: &Target, http2: bool, calls: &[RequestSpec], dir: &Path) -> Vec<Value> {
         let task = Task { target, http2, calls };
         let program = match self.run {
-            Run::Own(own) => return own(&task, folder),
-            Run::Program(program) => program,
+            Runner::Custom(custom) => return custom(&task, dir),
+            Runner::Program(program) => program,
         };
-        let file = folder.join("task.json");
+        let file = dir.join("task.json");
         fs::write(&file, json!(task).to_string()).expect("written");
         let mut command = program();
         // Node's fetch, and gRPC behind a proxy, take no other way to be told.
         command.env("NODE_EXTRA_CA_CERTS", &target.ca);
-        let ended = if target.proxy.is_empty() {
-            run(folder, command.arg("--task").arg(file))
+        let output = if target.proxy.is_empty() {
+            run(dir, command.arg("--task").arg(file))
         } else {
             command.env("HTTPS_PROXY", &target.proxy).env_remove("NO_PROXY").env_remove("no_proxy");
-            run_with(Stdio::null(), folder, command.arg("--task").arg(file))
+            run_with_env(Stdio::null(), dir, command.arg("--task").arg(file))
         };
-        lines(&ended)
+        parse_results(&output)
     }
 }
 
 /// What a program printed, and how it ended if that was not well.
-fn lines(ended: &Ended) -> Vec<Value> {
-    let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"));
-    let mut lines: Vec<Value> = ended.out.lines().map(read).collect();
-    if !ended.success {
-        lines.push(json!({"call": "the whole program", "error": ended.err}));
+fn parse_results(output: &ProcessOutput) -> Vec<Value> {
+    let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"));
+    let mut results: Vec<Value> = output.stdout.lines().map(parse).collect();
+    if !output.success {
+        results.push(json!({"call": "the whole program", "error": output.stderr}));
     }
-    lines
+    results
 }
 
 /// Java reads no JSON, and knows names from a file only.
-fn java(task: &Task<'_>, folder: &Path) -> Vec<Value> {
+fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let Target { base, connect, proxy, ca, cert, key, .. } = task.target;
     let mut text = String::new();
     for (name, value) in [("base", base), ("proxy", proxy), ("ca", ca), ("cert", cert), ("key", key)] {
@@ -95,21 +95,21 @@ fn java(task: &Task<'_>, folder: &Path) -> Vec<Value> {
     }
     let _ = writeln!(text, "http2\t{}", task.http2);
     // java.net.URI refuses what browsers send.
-    for Call { name, method, target, fields, body, sized, times } in
-        task.calls.iter().filter(|call| !call.target.contains('|'))
+    for RequestSpec { name, method, target, fields, body, sized, times } in
+        task.calls.iter().filter(|request| !request.target.contains('|'))
     {
         let fields: String = fields.iter().map(|(name, value)| format!("\t{name}\t{value}")).collect();
         let _ = writeln!(text, "call\t{name}\t{method}\t{target}\t{body}\t{sized}\t{times}{fields}");
     }
-    let (file, hosts) = (folder.join("task.lines"), folder.join("hosts"));
+    let (file, hosts) = (dir.join("task.lines"), dir.join("hosts"));
     fs::write(&file, text).expect("written");
-    fs::write(&hosts, format!("{connect} {}\n", task.target.name_and_port().0)).expect("written");
+    fs::write(&hosts, format!("{connect} {}\n", task.target.host_and_port().0)).expect("written");
     let mut options = vec![];
     if !connect.is_empty() {
         options.push(format!("-Djdk.net.hosts.file={}", hosts.display()));
     }
     let program = find("java");
-    lines(&run(folder, java_program(&program, &options, "java/Peer.java").arg("--task").arg(file)))
+    parse_results(&run(dir, java_program(&program, &options, "java/Peer.java").arg("--task").arg(file)))
 }
 
 fn grpc_go() -> Command {

@@ -6,21 +6,21 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use nova_testkit::programs::{Ended, run, run_on};
+use nova_testkit::programs::{ProcessOutput, run, run_with_input};
 use serde_json::{Value, json};
 
-use crate::site::Site;
+use crate::site::ServerEnv;
 use crate::task::Task;
 use crate::tools::find;
 
 /// The program of this name is in the package of the client; it is the server when it is called so.
-pub(crate) fn redis(site: &Site) -> Command {
-    let program = site.path().join("redis-server");
+pub(crate) fn redis(env: &ServerEnv) -> Command {
+    let program = env.path().join("redis-server");
     symlink(find("redis-check-rdb"), &program).expect("linked");
-    let port = site.port.to_string();
+    let port = env.port.to_string();
     let mut command = Command::new(program);
-    command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(site.path());
-    match &site.pair {
+    command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(env.path());
+    match &env.tls_files {
         None => command.args(["--port", &port]),
         Some((cert, key)) => {
             command.args(["--port", "0", "--tls-port", &port, "--tls-auth-clients", "no", "--tls-cert-file"]);
@@ -31,11 +31,11 @@ pub(crate) fn redis(site: &Site) -> Command {
 }
 
 /// A fresh cluster. PostgreSQL refuses to be root.
-pub(crate) fn postgres(site: &Site) -> Command {
-    let (data, user) = (site.path().join("data"), nix::unistd::Uid::from_raw(65_534));
+pub(crate) fn postgres(env: &ServerEnv) -> Command {
+    let (data, user) = (env.path().join("data"), nix::unistd::Uid::from_raw(65_534));
     let is_root = nix::unistd::geteuid().is_root();
     if is_root {
-        nix::unistd::chown(site.path(), Some(user), None).expect("root may");
+        nix::unistd::chown(env.path(), Some(user), None).expect("root may");
     }
     let program = find("postgres");
     let as_user = |program: &Path| {
@@ -43,26 +43,26 @@ pub(crate) fn postgres(site: &Site) -> Command {
         if is_root {
             command.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]).arg(program);
         }
-        command.current_dir(site.path()).env("LC_ALL", "C.UTF-8");
+        command.current_dir(env.path()).env("LC_ALL", "C.UTF-8");
         command
     };
-    let mut make = as_user(&find("initdb"));
-    make.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
-    let made = make.output().expect("initdb starts");
-    assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
+    let mut initdb = as_user(&find("initdb"));
+    initdb.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
+    let output = initdb.output().expect("initdb starts");
+    assert!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
     // Callers of the supervisor come from the addresses of their workloads.
     let rules = "host all all 127.0.0.0/8 trust\n";
     fs::write(data.join("pg_hba.conf"), rules).expect("written");
     let mut command = as_user(&program);
-    command.arg("-D").arg(&data).args(["-p", &site.port.to_string(), "-h", "127.0.0.1", "-k", ""]);
+    command.arg("-D").arg(&data).args(["-p", &env.port.to_string(), "-h", "127.0.0.1", "-k", ""]);
     command.args(["-c", "fsync=off", "-c", "max_connections=250"]);
     command
 }
 
 /// redis-cli, also with a value of a megabyte and many commands in one stream.
-pub(crate) fn redis_cli(task: &Task<'_>, folder: &Path) -> Vec<Value> {
-    let cli = |words: &[&str]| {
-        let (target, (name, port)) = (task.target, task.target.name_and_port());
+pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
+    let cli = |args: &[&str]| {
+        let (target, (name, port)) = (task.target, task.target.host_and_port());
         let mut command = Command::new("redis-cli");
         command.args(["-h", &target.connect, "-p", port]);
         if target.base.starts_with("https:") {
@@ -71,12 +71,12 @@ pub(crate) fn redis_cli(task: &Task<'_>, folder: &Path) -> Vec<Value> {
                 command.args(["--cert", &target.cert, "--key", &target.key]);
             }
         }
-        command.args(words);
+        command.args(args);
         command
     };
     let long = "x".repeat(100_000);
-    let mut seen = Vec::new();
-    for words in [
+    let mut results = Vec::new();
+    for args in [
         &["PING"][..],
         &["SET", "long", &long],
         &["GET", "long"],
@@ -84,21 +84,21 @@ pub(crate) fn redis_cli(task: &Task<'_>, folder: &Path) -> Vec<Value> {
         &["INCR", "no", "number"],
         &["DEL", "long"],
     ] {
-        seen.push(told(words[0], &run(folder, &mut cli(words))));
+        results.push(to_result(args[0], &run(dir, &mut cli(args))));
     }
-    let many = folder.join("many");
-    fs::write(&many, "SET a b\r\n".repeat(20_000)).expect("written");
-    let input = fs::File::open(many).expect("written");
-    seen.push(told("pipe", &run_on(input.into(), folder, &mut cli(&["--pipe"]))));
-    seen
+    let pipeline = dir.join("many");
+    fs::write(&pipeline, "SET a b\r\n".repeat(20_000)).expect("written");
+    let input = fs::File::open(pipeline).expect("written");
+    results.push(to_result("pipe", &run_with_input(input.into(), dir, &mut cli(&["--pipe"]))));
+    results
 }
 
 /// psql: long rows, copies both ways, an error, and many at once.
-pub(crate) fn psql(task: &Task<'_>, folder: &Path) -> Vec<Value> {
-    let (name, port) = task.target.name_and_port();
-    let psql = |words: &[&str]| {
+pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
+    let (name, port) = task.target.host_and_port();
+    let psql = |args: &[&str]| {
         let mut command = Command::new("psql");
-        command.args(["-X", "-At", "-U", "test", "-d", "postgres"]).args(words);
+        command.args(["-X", "-At", "-U", "test", "-d", "postgres"]).args(args);
         command
             .env("PGHOST", name)
             .env("PGHOSTADDR", &task.target.connect)
@@ -106,7 +106,7 @@ pub(crate) fn psql(task: &Task<'_>, folder: &Path) -> Vec<Value> {
             .env("PGSSLMODE", "prefer");
         command
     };
-    let rows = folder.join("rows");
+    let rows = dir.join("rows");
     fs::write(&rows, "some text\t7\n".repeat(200_000)).expect("written");
     let load = format!("\\copy t from '{}'", rows.display());
     let script = [
@@ -119,26 +119,26 @@ pub(crate) fn psql(task: &Task<'_>, folder: &Path) -> Vec<Value> {
         "-c",
         "copy t to stdout",
     ];
-    let mut seen = vec![
-        told("select", &run(folder, &mut psql(&["-c", "select repeat('z', 10000000)"]))),
-        told("copy", &run(folder, &mut psql(&script))),
-        told("error", &run(folder, &mut psql(&["-v", "ON_ERROR_STOP=1", "-c", "select 1/0"]))),
+    let mut results = vec![
+        to_result("select", &run(dir, &mut psql(&["-c", "select repeat('z', 10000000)"]))),
+        to_result("copy", &run(dir, &mut psql(&script))),
+        to_result("error", &run(dir, &mut psql(&["-v", "ON_ERROR_STOP=1", "-c", "select 1/0"]))),
     ];
     let children: Vec<Child> = (0..32)
         .map(|_| {
-            let mut one = psql(&["-c", "select pg_sleep(0.2), 1"]);
-            one.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts")
+            let mut session = psql(&["-c", "select pg_sleep(0.2), 1"]);
+            session.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts")
         })
         .collect();
-    seen.extend(children.into_iter().map(|child| {
+    results.extend(children.into_iter().map(|child| {
         let output = child.wait_with_output().expect("it ends");
         json!({"call": "32 at once", "exit": output.status.code(), "length": output.stdout.len()})
     }));
-    seen
+    results
 }
 
-fn told(call: &str, ended: &Ended) -> Value {
-    let sum = hex::encode(digest(&SHA256, ended.out.as_bytes()));
-    let error = if ended.success { "" } else { &ended.err };
-    json!({"call": call, "exit": i32::from(!ended.success), "length": ended.out.len(), "sum": sum, "failed": error})
+fn to_result(name: &str, output: &ProcessOutput) -> Value {
+    let sum = hex::encode(digest(&SHA256, output.stdout.as_bytes()));
+    let error = if output.success { "" } else { &output.stderr };
+    json!({"call": name, "exit": i32::from(!output.success), "length": output.stdout.len(), "sum": sum, "failed": error})
 }

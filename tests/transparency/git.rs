@@ -5,15 +5,15 @@ use std::path::Path;
 use std::process::Command;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use nova_testkit::programs::{Ended, run};
+use nova_testkit::programs::{ProcessOutput, run};
 use serde_json::{Value, json};
 
-use crate::site::Site;
+use crate::site::ServerEnv;
 use crate::task::Task;
 use crate::web::apache_with;
 
 /// What makes the same commit of the same files.
-const SAME: [(&str, &str); 8] = [
+const GIT_ENV: [(&str, &str); 8] = [
     ("GIT_AUTHOR_NAME", "test"),
     ("GIT_AUTHOR_EMAIL", "test@a.test"),
     ("GIT_AUTHOR_DATE", "1700000000 +0000"),
@@ -24,89 +24,89 @@ const SAME: [(&str, &str); 8] = [
     ("GIT_TERMINAL_PROMPT", "0"),
 ];
 
-pub(crate) fn server(site: &Site) -> Command {
-    let repositories = site.path().join("repositories");
-    let (work, bare) = (site.path().join("work"), repositories.join("a.git"));
+pub(crate) fn server(env: &ServerEnv) -> Command {
+    let repositories = env.path().join("repositories");
+    let (work, bare) = (env.path().join("work"), repositories.join("a.git"));
     fs::create_dir_all(work.join("many")).expect("a folder");
-    fs::write(work.join("large"), noise(3_000_000)).expect("written");
+    fs::write(work.join("large"), pseudo_random_bytes(3_000_000)).expect("written");
     for number in 0..300 {
         fs::write(work.join(format!("many/{number}")), format!("file {number}\n")).expect("written");
     }
     let text = |path: &Path| path.display().to_string();
-    for words in [
+    for args in [
         &["init", "--quiet", "--initial-branch=main", &text(&work)][..],
         &["-C", &text(&work), "add", "."],
         &["-C", &text(&work), "commit", "--quiet", "-m", "all"],
         &["clone", "--quiet", "--bare", &text(&work), &text(&bare)],
         &["-C", &text(&bare), "config", "http.receivepack", "true"],
     ] {
-        let done = Command::new("git").args(words).envs(SAME).output().expect("git starts");
-        assert!(done.status.success(), "git {words:?}: {}", String::from_utf8_lossy(&done.stderr));
+        let output = Command::new("git").args(args).envs(GIT_ENV).output().expect("git starts");
+        assert!(output.status.success(), "git {args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    fs::create_dir(site.path().join("root")).expect("a folder");
-    let lines = "ScriptAlias /git/ /usr/lib/git-core/git-http-backend/
+    fs::create_dir(env.path().join("root")).expect("a folder");
+    let directives = "ScriptAlias /git/ /usr/lib/git-core/git-http-backend/
 SetEnv GIT_PROJECT_ROOT @DIR/repositories
 SetEnv GIT_HTTP_EXPORT_ALL 1";
-    apache_with(site, &["cgi", "env"], lines)
+    apache_with(env, &["cgi", "env"], directives)
 }
 
-pub(crate) fn client(task: &Task<'_>, folder: &Path) -> Vec<Value> {
-    let dir = tempfile::tempdir_in(folder).expect("a folder");
+pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
+    let dir = tempfile::tempdir_in(dir).expect("a folder");
     let clone = dir.path().join("clone").display().to_string();
     let url = format!("{}/git/a.git", task.target.base);
     // One for each client, so that nobody pushes where somebody has been.
     let branch =
         format!("HEAD:refs/heads/{}", dir.path().file_name().unwrap_or_default().to_string_lossy().replace('.', ""));
-    let git = |words: &[&str]| {
+    let git = |args: &[&str]| {
         let mut command = Command::new("git");
-        for (name, value) in settings(task) {
+        for (name, value) in git_config(task) {
             command.arg("-c").arg(format!("{name}={value}"));
         }
-        command.args(words).envs(SAME).env("GIT_SSL_CAINFO", &task.target.ca);
+        command.args(args).envs(GIT_ENV).env("GIT_SSL_CAINFO", &task.target.ca);
         command
     };
-    let mut seen = Vec::new();
-    for (call, words) in [
+    let mut results = Vec::new();
+    for (name, args) in [
         ("ls-remote", &["ls-remote", &url, "refs/heads/main"][..]),
         ("clone", &["clone", "--quiet", &url, &clone]),
         ("fsck", &["-C", &clone, "fsck", "--strict", "--no-progress"]),
         ("head", &["-C", &clone, "rev-parse", "HEAD"]),
     ] {
-        seen.push(told(call, &run(dir.path(), &mut git(words))));
+        results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
     // More than git announces a length for. Without a clone the following fail by themselves.
-    let _ = fs::write(dir.path().join("clone/more"), noise(2_500_000));
-    for (call, words) in [
+    let _ = fs::write(dir.path().join("clone/more"), pseudo_random_bytes(2_500_000));
+    for (name, args) in [
         ("add", &["-C", &clone, "add", "."][..]),
         ("commit", &["-C", &clone, "commit", "--quiet", "-m", "more"]),
         ("push", &["-C", &clone, "push", "--quiet", "origin", &branch]),
         ("fetch", &["-C", &clone, "fetch", "--quiet", "--depth=1", "origin", "main"]),
         ("nothing there", &["ls-remote", &format!("{url}x")]),
     ] {
-        seen.push(told(call, &run(dir.path(), &mut git(words))));
+        results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
-    seen
+    results
 }
 
-fn settings(task: &Task<'_>) -> Vec<(&'static str, String)> {
-    let (target, (name, port)) = (task.target, task.target.name_and_port());
+fn git_config(task: &Task<'_>) -> Vec<(&'static str, String)> {
+    let (target, (name, port)) = (task.target, task.target.host_and_port());
     let version = if task.http2 { "HTTP/2" } else { "HTTP/1.1" };
-    let mut all = vec![("http.version", version.to_owned())];
+    let mut entries = vec![("http.version", version.to_owned())];
     if !target.connect.is_empty() {
-        all.push(("http.curloptResolve", format!("{name}:{port}:{}", target.connect)));
+        entries.push(("http.curloptResolve", format!("{name}:{port}:{}", target.connect)));
     }
-    let given = [("http.proxy", &target.proxy), ("http.sslCert", &target.cert), ("http.sslKey", &target.key)];
-    all.extend(given.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
-    all
+    let optional = [("http.proxy", &target.proxy), ("http.sslCert", &target.cert), ("http.sslKey", &target.key)];
+    entries.extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
+    entries
 }
 
-fn told(call: &str, ended: &Ended) -> Value {
-    let sum = hex::encode(digest(&SHA256, ended.out.as_bytes()));
-    json!({"call": call, "exit": i32::from(!ended.success), "sum": sum, "failed": if ended.success { "" } else { &ended.err }})
+fn to_result(name: &str, output: &ProcessOutput) -> Value {
+    let sum = hex::encode(digest(&SHA256, output.stdout.as_bytes()));
+    json!({"call": name, "exit": i32::from(!output.success), "sum": sum, "failed": if output.success { "" } else { &output.stderr }})
 }
 
 /// Bytes that no compression makes shorter, the same each time.
-fn noise(size: usize) -> Vec<u8> {
+fn pseudo_random_bytes(size: usize) -> Vec<u8> {
     let next = |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
     std::iter::successors(Some(1_u32), next).map(|state| state.to_be_bytes()[0]).take(size).collect()
 }

@@ -30,7 +30,7 @@ use self::rows::{Row, Scope};
 
 fn main() -> ExitCode {
     // Hundreds of calls at once, and both ends of the relays, are in this process.
-    nova_testkit::many_descriptors();
+    nova_testkit::raise_fd_limit();
     if std::env::args().nth(1).is_some_and(|arg| arg == "--table") {
         return report::run(std::env::args().skip(2).collect());
     }

@@ -6,30 +6,30 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nova_testkit::programs::{PYTHON, Running, go_clients, java_program, script};
-use nova_testkit::until_within;
+use nova_testkit::programs::{PYTHON, KillOnDrop, go_clients, java_program, script};
+use nova_testkit::wait_until_within;
 
-use crate::site::Site;
+use crate::site::ServerEnv;
 use crate::tools::find;
 use crate::{databases, git, web};
 
 /// Some are compiled first, on a busy machine.
-const START: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server, as the table names it.
 pub(crate) struct Server {
     pub(crate) name: &'static str,
-    pub(crate) has: Has,
+    pub(crate) kind: ServerKind,
     /// Whether it speaks HTTP/2 without TLS and with it.
     pub(crate) http2: (bool, bool),
-    pub(crate) command: fn(&Site) -> Command,
+    pub(crate) command: fn(&ServerEnv) -> Command,
 }
 
 /// What a server has for its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Has {
+pub(crate) enum ServerKind {
     /// The paths of `tests/clients/go/origin.go`.
-    Paths,
+    Origin,
     /// Files of some sizes and kinds.
     Files,
     /// Something that its clients know.
@@ -37,92 +37,92 @@ pub(crate) enum Has {
 }
 
 /// A server that runs as long as this value lives.
-pub(crate) struct Started {
-    _process: Running,
-    _site: Site,
+pub(crate) struct RunningServer {
+    _process: KillOnDrop,
+    _env: ServerEnv,
 }
 
 #[rustfmt::skip]
 pub(crate) const SERVERS: &[Server] = &[
-    Server { name: "go", has: Has::Paths, http2: (true, true), command: go },
-    Server { name: "node", has: Has::Paths, http2: (false, false), command: node },
-    Server { name: "node-http2", has: Has::Paths, http2: (true, true), command: node_http2 },
-    Server { name: "aiohttp", has: Has::Paths, http2: (false, false), command: aiohttp },
-    Server { name: "java", has: Has::Paths, http2: (false, false), command: java },
-    Server { name: "nginx", has: Has::Files, http2: (false, true), command: web::nginx },
-    Server { name: "apache", has: Has::Files, http2: (true, true), command: web::apache },
-    Server { name: "http.server", has: Has::Files, http2: (false, false), command: web::http_server },
+    Server { name: "go", kind: ServerKind::Origin, http2: (true, true), command: go },
+    Server { name: "node", kind: ServerKind::Origin, http2: (false, false), command: node },
+    Server { name: "node-http2", kind: ServerKind::Origin, http2: (true, true), command: node_http2 },
+    Server { name: "aiohttp", kind: ServerKind::Origin, http2: (false, false), command: aiohttp },
+    Server { name: "java", kind: ServerKind::Origin, http2: (false, false), command: java },
+    Server { name: "nginx", kind: ServerKind::Files, http2: (false, true), command: web::nginx },
+    Server { name: "apache", kind: ServerKind::Files, http2: (true, true), command: web::apache },
+    Server { name: "http.server", kind: ServerKind::Files, http2: (false, false), command: web::http_server },
     // It speaks HTTP/2 without TLS too, but git does not.
-    Server { name: "git", has: Has::Other, http2: (false, true), command: git::server },
-    Server { name: "grpc-go", has: Has::Other, http2: (true, true), command: grpc_go },
-    Server { name: "grpc-python", has: Has::Other, http2: (true, true), command: grpc_python },
-    Server { name: "redis", has: Has::Other, http2: (false, false), command: databases::redis },
-    Server { name: "postgres", has: Has::Other, http2: (false, false), command: databases::postgres },
+    Server { name: "git", kind: ServerKind::Other, http2: (false, true), command: git::server },
+    Server { name: "grpc-go", kind: ServerKind::Other, http2: (true, true), command: grpc_go },
+    Server { name: "grpc-python", kind: ServerKind::Other, http2: (true, true), command: grpc_python },
+    Server { name: "redis", kind: ServerKind::Other, http2: (false, false), command: databases::redis },
+    Server { name: "postgres", kind: ServerKind::Other, http2: (false, false), command: databases::postgres },
 ];
 
 impl Server {
-    pub(crate) fn named(name: &str) -> &'static Self {
+    pub(crate) fn by_name(name: &str) -> &'static Self {
         SERVERS.iter().find(|server| server.name == name).unwrap_or_else(|| panic!("no server is called {name}"))
     }
 
     /// Returns when it accepts connections.
-    pub(crate) fn start(&self, site: Site) -> Started {
-        let log = site.path().join("log");
+    pub(crate) fn start(&self, env: ServerEnv) -> RunningServer {
+        let log = env.path().join("log");
         let file = File::create(&log).expect("a file");
-        let mut command = (self.command)(&site);
+        let mut command = (self.command)(&env);
         command.stdin(Stdio::null()).stdout(file.try_clone().expect("a descriptor")).stderr(file);
-        let mut process = Running(command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name)));
-        let said = || fs::read_to_string(&log).unwrap_or_default();
-        until_within(START, &format!("{} listens", self.name), || {
+        let mut process = KillOnDrop(command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.name)));
+        let read_log = || fs::read_to_string(&log).unwrap_or_default();
+        wait_until_within(STARTUP_TIMEOUT, &format!("{} listens", self.name), || {
             if let Ok(Some(status)) = process.0.try_wait() {
-                panic!("{} ended with {status}: {}", self.name, said());
+                panic!("{} ended with {status}: {}", self.name, read_log());
             }
             // PostgreSQL listens before it takes anybody.
-            TcpStream::connect(("127.0.0.1", site.port)).is_ok()
-                && (self.name != "postgres" || said().contains("ready to accept connections"))
+            TcpStream::connect(("127.0.0.1", env.port)).is_ok()
+                && (self.name != "postgres" || read_log().contains("ready to accept connections"))
         });
-        Started { _process: process, _site: site }
+        RunningServer { _process: process, _env: env }
     }
 }
 
-fn go(site: &Site) -> Command {
+fn go(env: &ServerEnv) -> Command {
     let mut command = Command::new(go_clients());
-    command.arg("origin").args(site.arguments());
+    command.arg("origin").args(env.arguments());
     command
 }
 
-fn grpc_go(site: &Site) -> Command {
+fn grpc_go(env: &ServerEnv) -> Command {
     let mut command = Command::new(go_clients());
-    command.arg("echo-server").args(site.arguments());
+    command.arg("echo-server").args(env.arguments());
     command
 }
 
-fn grpc_python(site: &Site) -> Command {
+fn grpc_python(env: &ServerEnv) -> Command {
     let mut command = script(Path::new(PYTHON), "python/echo.py");
-    command.args(site.arguments());
+    command.args(env.arguments());
     command
 }
 
-fn node(site: &Site) -> Command {
+fn node(env: &ServerEnv) -> Command {
     let mut command = script(&find("node"), "node/origin.mjs");
-    command.args(site.arguments());
+    command.args(env.arguments());
     command
 }
 
-fn node_http2(site: &Site) -> Command {
-    let mut command = node(site);
+fn node_http2(env: &ServerEnv) -> Command {
+    let mut command = node(env);
     command.arg("--http2");
     command
 }
 
-fn aiohttp(site: &Site) -> Command {
+fn aiohttp(env: &ServerEnv) -> Command {
     let mut command = script(Path::new(PYTHON), "python/origin.py");
-    command.args(site.arguments());
+    command.args(env.arguments());
     command
 }
 
-fn java(site: &Site) -> Command {
+fn java(env: &ServerEnv) -> Command {
     let mut command = java_program(&find("java"), &[], "java/Peer.java");
-    command.args(site.arguments());
+    command.args(env.arguments());
     command
 }

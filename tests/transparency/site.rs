@@ -10,54 +10,54 @@ use tempfile::TempDir;
 use crate::calls::{SIZES, content};
 
 /// Where a server runs.
-pub(crate) struct Site {
+pub(crate) struct ServerEnv {
     pub(crate) port: u16,
-    folder: TempDir,
+    dir: TempDir,
     /// Certificate and key.
-    pub(crate) pair: Option<(PathBuf, PathBuf)>,
+    pub(crate) tls_files: Option<(PathBuf, PathBuf)>,
 }
 
-impl Site {
+impl ServerEnv {
     pub(crate) fn new(port: u16) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         // Some servers give up root's rights before they read their files.
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("allowed");
-        Self { port, folder, pair: None }
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("allowed");
+        Self { port, dir, tls_files: None }
     }
 
     /// With a certificate, both as PEM.
-    pub(crate) fn with_pair(mut self, cert: &str, key: &str) -> Self {
-        let pair = (self.path().join("host.crt"), self.path().join("host.key"));
-        fs::write(&pair.0, cert).expect("written");
-        fs::write(&pair.1, key).expect("written");
-        self.pair = Some(pair);
+    pub(crate) fn with_tls(mut self, cert: &str, key: &str) -> Self {
+        let tls_files = (self.path().join("host.crt"), self.path().join("host.key"));
+        fs::write(&tls_files.0, cert).expect("written");
+        fs::write(&tls_files.1, key).expect("written");
+        self.tls_files = Some(tls_files);
         self
     }
 
     /// Its own folder.
     pub(crate) fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     /// The command line of our own servers.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let mut words = vec!["--port".to_owned(), self.port.to_string()];
-        if let Some((cert, key)) = &self.pair {
-            words.extend([
+        let mut args = vec!["--port".to_owned(), self.port.to_string()];
+        if let Some((cert, key)) = &self.tls_files {
+            args.extend([
                 "--cert".to_owned(),
                 cert.display().to_string(),
                 "--key".to_owned(),
                 key.display().to_string(),
             ]);
         }
-        words
+        args
     }
 
     /// A file of `text`, in which `@DIR`, `@PORT`, `@CERT` and `@KEY` stand for this site's, and `@LISTEN` for `plain` or `secure`.
-    pub(crate) fn config(&self, text: &str, plain: &str, secure: &str) -> PathBuf {
-        let (cert, key) = self.pair.clone().unwrap_or_default();
+    pub(crate) fn write_config(&self, text: &str, plain: &str, secure: &str) -> PathBuf {
+        let (cert, key) = self.tls_files.clone().unwrap_or_default();
         let text = text
-            .replace("@LISTEN", if self.pair.is_some() { secure } else { plain })
+            .replace("@LISTEN", if self.tls_files.is_some() { secure } else { plain })
             .replace("@DIR", &self.path().display().to_string())
             .replace("@PORT", &self.port.to_string())
             .replace("@CERT", &cert.display().to_string())
@@ -68,7 +68,7 @@ impl Site {
     }
 
     /// What servers of files have.
-    pub(crate) fn files(&self) -> PathBuf {
+    pub(crate) fn write_document_root(&self) -> PathBuf {
         let root = self.path().join("root");
         fs::create_dir_all(root.join("folder")).expect("a folder");
         let write = |name: &str, bytes: &[u8]| {

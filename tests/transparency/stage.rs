@@ -4,67 +4,67 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use nova_testkit::relay::Relay;
-use nova_testkit::{Node, Plan, X, free_port, issue};
+use nova_testkit::relay::TestRelay;
+use nova_testkit::{Node, NodeOptions, POD_X, free_port, issue_cert};
 use serde_json::{Value, json};
 
-use crate::servers::{Server, Started};
-use crate::site::Site;
+use crate::servers::{Server, RunningServer};
+use crate::site::ServerEnv;
 use crate::task::Target;
-use crate::ways::{By, MODES, Mode, PROTOCOLS, Protocol, TLS, Tls, Way};
+use crate::ways::{EgressMethod, MODES, Mode, PROTOCOLS, Protocol, TLS_MODES, TlsMode, Route};
 
 const SERVICE: &str = "service-a.t.nova";
 /// Whatever real programs ask for.
-const HTTP: &str =
+const ALLOW_ALL_HTTP: &str =
     "http: {methods: [GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS], paths: ['/**'], encoded_slash: true}";
 
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     node: Node,
     plain: u16,
     secure: u16,
     proxy: String,
-    _servers: [Started; 2],
+    _servers: [RunningServer; 2],
 }
 
-impl Stage {
+impl Fixture {
     pub(crate) fn start(server: &Server) -> Self {
         let (plain, secure) = (free_port(), free_port());
         // The node waits until its apps answer.
-        let first = server.start(Site::new(plain));
-        let dependencies: Vec<Value> = TLS.iter().map(|tls| dependency(*tls, plain, secure)).collect();
-        let node = Node::with(Plan {
+        let plain_server = server.start(ServerEnv::new(plain));
+        let dependencies: Vec<Value> = TLS_MODES.iter().map(|tls| dependency(*tls, plain, secure)).collect();
+        let node = Node::start_with(NodeOptions {
             endpoints: endpoints(plain, &json!(dependencies)),
             rules: rules(plain, secure),
-            hosts: TLS.iter().map(|tls| (host(*tls), "127.0.0.1".to_owned())).collect(),
+            hosts: TLS_MODES.iter().map(|tls| (host(*tls), "127.0.0.1".to_owned())).collect(),
             half_close: false,
             log: "warn",
-            prepare: |dir, _| nova_testkit::muxer::stand_in(dir),
-            ..Plan::default()
+            prepare: |dir, _| nova_testkit::muxer::replace_guest(dir),
+            ..NodeOptions::default()
         });
-        let who = issue(&node.web, "spiffe://web/host", "*.web.test");
-        let second = server.start(Site::new(secure).with_pair(&who.chain_pem(), &who.key_pem()));
+        let web_cert = issue_cert(&node.web_ca, "spiffe://web/host", "*.web.test");
+        let tls_server = server.start(ServerEnv::new(secure).with_tls(&web_cert.chain_pem(), &web_cert.key_pem()));
         let trust = node.dir.path().join("trust");
-        let relay = Relay::start(node.dir.path(), X, &json!({"trust_dir": trust, "dependencies": dependencies}));
+        let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": trust, "dependencies": dependencies}));
         let x = node.svid("x");
         let files = [
             ("ca.pem", node.ca.certificate_pem()),
-            ("web.pem", node.web.certificate_pem()),
+            ("web.pem", node.web_ca.certificate_pem()),
             ("x.crt", x.chain_pem()),
             ("x.key", x.key_pem().to_string()),
         ];
         for (name, text) in files {
             fs::write(node.dir.path().join(name), text).expect("written");
         }
-        Self { node, plain, secure, proxy: relay.proxy(), _servers: [first, second] }
+        Self { node, plain, secure, proxy: relay.proxy_addr(), _servers: [plain_server, tls_server] }
     }
 
-    pub(crate) fn folder(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.node.dir.path()
     }
 
     /// No supervisor between them.
-    pub(crate) fn direct(&self, is_secure: bool) -> Target {
-        let (scheme, port) = if is_secure { ("https", self.secure) } else { ("http", self.plain) };
+    pub(crate) fn direct(&self, uses_tls: bool) -> Target {
+        let (scheme, port) = if uses_tls { ("https", self.secure) } else { ("http", self.plain) };
         let connect = "127.0.0.1".to_owned();
         Target {
             base: format!("{scheme}://direct.web.test:{port}"),
@@ -74,10 +74,10 @@ impl Stage {
         }
     }
 
-    pub(crate) fn through(&self, way: Way) -> Target {
-        let scheme = if way.is_secure() { "https" } else { "http" };
-        match way {
-            Way::In(mode, protocol) => {
+    pub(crate) fn proxied(&self, route: Route) -> Target {
+        let scheme = if route.client_uses_tls() { "https" } else { "http" };
+        match route {
+            Route::In(mode, protocol) => {
                 let base = format!("{scheme}://{SERVICE}:{}", port(mode, protocol));
                 let target = Target { base, connect: self.node.ip(21), ca: self.file("ca.pem"), ..Target::default() };
                 match mode {
@@ -85,22 +85,22 @@ impl Stage {
                     Mode::Tls | Mode::Tcp => target,
                 }
             }
-            Way::Out(by, tls) => {
-                let port = if tls.reaches_tls() { self.secure } else { self.plain };
-                let ca = self.file(if tls == Tls::Intercept { "trust/ca.pem" } else { "web.pem" });
+            Route::Out(method, tls) => {
+                let port = if tls.server_uses_tls() { self.secure } else { self.plain };
+                let ca = self.file(if tls == TlsMode::Intercept { "trust/ca.pem" } else { "web.pem" });
                 let target = Target { base: format!("{scheme}://{}:{port}", host(tls)), ca, ..Target::default() };
-                match by {
-                    By::Absolute => Target { proxy: format!("http://{}", self.proxy), ..target },
-                    By::Connect => Target { proxy: format!("http://{}", self.proxy), tunnel: true, ..target },
-                    By::Socks => Target { proxy: format!("socks5h://{}", self.proxy), ..target },
-                    By::Dependency => Target { connect: guest_ip(tls), ..target },
+                match method {
+                    EgressMethod::Absolute => Target { proxy: format!("http://{}", self.proxy), ..target },
+                    EgressMethod::Connect => Target { proxy: format!("http://{}", self.proxy), tunnel: true, ..target },
+                    EgressMethod::Socks => Target { proxy: format!("socks5h://{}", self.proxy), ..target },
+                    EgressMethod::Dependency => Target { connect: guest_ip(tls), ..target },
                 }
             }
         }
     }
 
     fn file(&self, name: &str) -> String {
-        self.folder().join(name).display().to_string()
+        self.dir().join(name).display().to_string()
     }
 }
 
@@ -109,16 +109,16 @@ fn port(mode: Mode, protocol: Protocol) -> u16 {
 }
 
 /// One name for each thing that a rule can say of TLS.
-fn host(tls: Tls) -> String {
+fn host(tls: TlsMode) -> String {
     format!("{tls:?}.web.test").to_lowercase()
 }
 
-fn guest_ip(tls: Tls) -> String {
+fn guest_ip(tls: TlsMode) -> String {
     format!("127.0.1.{}", 10 + tls as u8)
 }
 
-fn dependency(tls: Tls, plain: u16, secure: u16) -> Value {
-    let port = if tls.reaches_tls() { secure } else { plain };
+fn dependency(tls: TlsMode, plain: u16, secure: u16) -> Value {
+    let port = if tls.server_uses_tls() { secure } else { plain };
     json!({"host": host(tls), "port": port, "guest_ip": guest_ip(tls)})
 }
 
@@ -157,28 +157,28 @@ fn endpoints(target: u16, dependencies: &Value) -> String {
 
 fn rules(plain: u16, secure: u16) -> String {
     let mut rules = "external_cas: [{name: web-ca, pem_file: web-ca.pem}]\nrules:\n".to_owned();
-    let mut add = |id: String, from: &str, to: String, more: &str| {
-        let _ = writeln!(rules, "  - {{id: {id}, tenant: t, from: {{{from}}}, to: {{{to}}}{more}}}");
+    let mut add = |id: String, from: &str, to: String, extra: &str| {
+        let _ = writeln!(rules, "  - {{id: {id}, tenant: t, from: {{{from}}}, to: {{{to}}}{extra}}}");
     };
     for mode in MODES {
         for protocol in PROTOCOLS {
             let name = format!("{mode:?}-{protocol:?}").to_lowercase();
             let from = if mode == Mode::Mtls { "workload: x" } else { "cidr: 127.0.0.0/8" };
-            let more = if protocol == Protocol::Tcp { String::new() } else { format!(", {HTTP}") };
-            add(name.clone(), from, format!("workload: service-a, port: {name}"), &more);
+            let extra = if protocol == Protocol::Tcp { String::new() } else { format!(", {ALLOW_ALL_HTTP}") };
+            add(name.clone(), from, format!("workload: service-a, port: {name}"), &extra);
         }
     }
-    for tls in TLS {
-        let port = if tls.reaches_tls() { secure } else { plain };
-        let (ca, more) = match tls {
-            Tls::None => ("", format!(", {HTTP}, tls: none")),
-            Tls::Originate => (", ca: web-ca", format!(", {HTTP}, tls: originate")),
-            Tls::Passthrough => ("", ", tls: passthrough".to_owned()),
-            Tls::Intercept => (", ca: web-ca", format!(", {HTTP}, tls: intercept")),
-            Tls::Bytes => ("", String::new()),
+    for tls in TLS_MODES {
+        let port = if tls.server_uses_tls() { secure } else { plain };
+        let (ca, extra) = match tls {
+            TlsMode::None => ("", format!(", {ALLOW_ALL_HTTP}, tls: none")),
+            TlsMode::Originate => (", ca: web-ca", format!(", {ALLOW_ALL_HTTP}, tls: originate")),
+            TlsMode::Passthrough => ("", ", tls: passthrough".to_owned()),
+            TlsMode::Intercept => (", ca: web-ca", format!(", {ALLOW_ALL_HTTP}, tls: intercept")),
+            TlsMode::Bytes => ("", String::new()),
         };
         let to = format!("external: {}, port: {port}, addresses: [127.0.0.1/32]{ca}", host(tls));
-        add(format!("{tls:?}").to_lowercase(), "workload: x", to, &more);
+        add(format!("{tls:?}").to_lowercase(), "workload: x", to, &extra);
     }
     rules
 }

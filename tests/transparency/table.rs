@@ -1,26 +1,26 @@
 //! Which client calls which server, and by which ways. One more pair is one more row.
 
-use crate::ways::By::{Absolute, Connect, Dependency, Socks};
+use crate::ways::EgressMethod::{Absolute, Connect, Dependency, Socks};
 use crate::ways::Mode::{Mtls, Tcp, Tls as TlsPort};
 use crate::ways::Protocol::{Grpc, Http, Tcp as Raw};
-use crate::ways::Tls::{Bytes, Intercept, None, Originate, Passthrough};
-use crate::ways::Way::{self, In, Out};
+use crate::ways::TlsMode::{Bytes, Intercept, None, Originate, Passthrough};
+use crate::ways::Route::{self, In, Out};
 
 /// Client, server, the ways of `cargo xtask test --ci`, and those that `cargo xtask transparency` adds.
-pub(crate) type Pair = (&'static str, &'static str, &'static [Way], &'static [&'static [Way]]);
+pub(crate) type Pair = (&'static str, &'static str, &'static [Route], &'static [&'static [Route]]);
 
-const HTTP_PORTS: &[Way] = &[In(Mtls, Http), In(TlsPort, Http), In(Tcp, Http)];
-const GRPC_PORTS: &[Way] = &[In(Mtls, Grpc), In(TlsPort, Grpc), In(Tcp, Grpc)];
-const RAW_PORTS: &[Way] = &[In(Mtls, Raw), In(TlsPort, Raw), In(Tcp, Raw)];
+const HTTP_PORTS: &[Route] = &[In(Mtls, Http), In(TlsPort, Http), In(Tcp, Http)];
+const GRPC_PORTS: &[Route] = &[In(Mtls, Grpc), In(TlsPort, Grpc), In(Tcp, Grpc)];
+const RAW_PORTS: &[Route] = &[In(Mtls, Raw), In(TlsPort, Raw), In(Tcp, Raw)];
 /// For those that show no certificate of their own.
-const OPEN_PORTS: &[Way] = &[In(TlsPort, Http), In(Tcp, Http), In(TlsPort, Raw), In(Tcp, Raw)];
-const PROXY: &[Way] = &[Out(Absolute, None), Out(Absolute, Originate)];
-const TUNNELS: &[Way] = &[Out(Connect, Passthrough), Out(Connect, Intercept)];
-const SOCKS: &[Way] = &[Out(Socks, None), Out(Socks, Originate), Out(Socks, Passthrough), Out(Socks, Intercept)];
-const DEPENDENCIES: &[Way] =
+const OPEN_PORTS: &[Route] = &[In(TlsPort, Http), In(Tcp, Http), In(TlsPort, Raw), In(Tcp, Raw)];
+const PROXY: &[Route] = &[Out(Absolute, None), Out(Absolute, Originate)];
+const TUNNELS: &[Route] = &[Out(Connect, Passthrough), Out(Connect, Intercept)];
+const SOCKS: &[Route] = &[Out(Socks, None), Out(Socks, Originate), Out(Socks, Passthrough), Out(Socks, Intercept)];
+const DEPENDENCIES: &[Route] =
     &[Out(Dependency, None), Out(Dependency, Originate), Out(Dependency, Passthrough), Out(Dependency, Intercept)];
-const BYTES: &[Way] = &[Out(Dependency, Bytes)];
-const SECURE_BYTES: &[Way] = &[Out(Dependency, Bytes), Out(Dependency, Passthrough)];
+const BYTES: &[Route] = &[Out(Dependency, Bytes)];
+const SECURE_BYTES: &[Route] = &[Out(Dependency, Bytes), Out(Dependency, Passthrough)];
 
 /// Pairs of one server stand together: it is started once for all of them.
 #[rustfmt::skip]

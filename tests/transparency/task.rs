@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::calls::Call;
+use crate::calls::RequestSpec;
 
 /// All of it; our own programs read it as JSON.
 #[derive(Serialize)]
@@ -10,7 +10,7 @@ pub(crate) struct Task<'a> {
     #[serde(flatten)]
     pub(crate) target: &'a Target,
     pub(crate) http2: bool,
-    pub(crate) calls: &'a [Call],
+    pub(crate) calls: &'a [RequestSpec],
 }
 
 /// Where a client goes, and as whom.
@@ -30,7 +30,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Of the server.
-    pub(crate) fn name_and_port(&self) -> (&str, &str) {
+    pub(crate) fn host_and_port(&self) -> (&str, &str) {
         self.base.rsplit('/').next().and_then(|authority| authority.split_once(':')).expect("a port")
     }
 }

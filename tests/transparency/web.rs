@@ -5,18 +5,18 @@ use std::process::Command;
 
 use nova_testkit::programs::{PYTHON, script};
 
-use crate::site::Site;
+use crate::site::ServerEnv;
 use crate::tools::find;
 
-pub(crate) fn http_server(site: &Site) -> Command {
+pub(crate) fn http_server(env: &ServerEnv) -> Command {
     let mut command = script(Path::new(PYTHON), "python/files.py");
-    command.args(site.arguments()).arg("--root").arg(site.files());
+    command.args(env.arguments()).arg("--root").arg(env.write_document_root());
     command
 }
 
-pub(crate) fn nginx(site: &Site) -> Command {
-    site.files();
-    let config = site.config(
+pub(crate) fn nginx(env: &ServerEnv) -> Command {
+    env.write_document_root();
+    let config = env.write_config(
         "daemon off;
 master_process off;
 pid @DIR/pid;
@@ -44,17 +44,17 @@ http {
         "listen 127.0.0.1:@PORT ssl http2; ssl_certificate @CERT; ssl_certificate_key @KEY;",
     );
     let mut command = Command::new(find("nginx"));
-    command.args(["-e", "stderr", "-p"]).arg(site.path()).arg("-c").arg(config);
+    command.args(["-e", "stderr", "-p"]).arg(env.path()).arg("-c").arg(config);
     command
 }
 
-pub(crate) fn apache(site: &Site) -> Command {
-    site.files();
-    apache_with(site, &[], "Redirect 301 /moved /folder/?x=1")
+pub(crate) fn apache(env: &ServerEnv) -> Command {
+    env.write_document_root();
+    apache_with(env, &[], "Redirect 301 /moved /folder/?x=1")
 }
 
 /// With more modules and more lines of its configuration.
-pub(crate) fn apache_with(site: &Site, modules: &[&str], lines: &str) -> Command {
+pub(crate) fn apache_with(env: &ServerEnv, modules: &[&str], directives: &str) -> Command {
     let modules =
         [&["mpm_event", "authz_core", "dir", "mime", "filter", "deflate", "alias", "ssl", "http2"][..], modules]
             .concat();
@@ -81,7 +81,7 @@ DocumentRoot @DIR/root
 @LISTEN
 ";
     let secure = "SSLEngine on\nSSLCertificateFile @CERT\nSSLCertificateKeyFile @KEY";
-    let config = site.config(&format!("{load}{text}{lines}\n"), "", secure);
+    let config = env.write_config(&format!("{load}{text}{directives}\n"), "", secure);
     // One process, so that nothing is left when it is killed.
     let mut command = Command::new(find("apache2"));
     command.arg("-X").arg("-f").arg(config);

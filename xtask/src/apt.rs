@@ -21,7 +21,7 @@ const KERNEL_CACHE: &str = "kernel-6.12";
 const NODE_PACKAGES: [&str; 5] = ["etcd-server", "containerd", "runc", "containernetworking-plugins", "busybox-static"];
 
 /// Installs packages. `policy-rc.d` is how Debian is told not to start the servers among them; one that is there stays.
-const INSTALL: &str = r#"
+const INSTALL_SCRIPT: &str = r#"
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
   trap 'rm -f "$policy"' EXIT
@@ -36,15 +36,15 @@ pub(crate) fn install(packages: &[&'static str]) -> Vec<anyhow::Error> {
     if packages.is_empty() {
         return Vec::new();
     }
-    if let Err(error) = may_install(packages) {
+    if let Err(error) = check_can_install(packages) {
         return vec![error];
     }
     update_lists();
-    each_if_not_all(packages, |packages| {
+    install_with_fallback(packages, |packages| {
         let mut install = Command::new("sh");
-        install.args(["-c", INSTALL, "sh"]).args(packages).env("DEBIAN_FRONTEND", "noninteractive");
+        install.args(["-c", INSTALL_SCRIPT, "sh"]).args(packages).env("DEBIAN_FRONTEND", "noninteractive");
         report::command(&format!("installing packages: {}", packages.join(" ")), &mut install)
-            .with_context(|| format!("missing: {}; try by hand: {}", packages.join(" "), by_hand(packages)))?;
+            .with_context(|| format!("missing: {}; try by hand: {}", packages.join(" "), manual_command(packages)))?;
         Ok(())
     })
 }
@@ -57,23 +57,23 @@ fn update_lists() {
     });
 }
 
-fn may_install(packages: &[&str]) -> anyhow::Result<()> {
+fn check_can_install(packages: &[&str]) -> anyhow::Result<()> {
     let missing = packages.join(" ");
     if places::find("apt-get").is_none() {
         bail!("missing: {missing}; this is not Debian or Ubuntu, so install what has these programs by hand");
     }
     if !nix::unistd::geteuid().is_root() {
-        bail!("missing: {missing}; run as root: {}", by_hand(packages));
+        bail!("missing: {missing}; run as root: {}", manual_command(packages));
     }
     Ok(())
 }
 
-fn by_hand(packages: &[&str]) -> String {
+fn manual_command(packages: &[&str]) -> String {
     format!("apt-get install --no-install-recommends {}", packages.join(" "))
 }
 
 /// All at once, which is faster. Where that fails each by itself, so that one that cannot be had keeps no other away.
-fn each_if_not_all(
+fn install_with_fallback(
     packages: &[&'static str],
     install: impl Fn(&[&'static str]) -> anyhow::Result<()>,
 ) -> Vec<anyhow::Error> {
@@ -114,7 +114,7 @@ pub(crate) fn unpack_node() -> anyhow::Result<()> {
 }
 
 /// The folder of what [`unpack_node`] unpacked, if it is there.
-pub(crate) fn node() -> Option<PathBuf> {
+pub(crate) fn node_dir() -> Option<PathBuf> {
     cache_entry("containerd").ok()?.get()
 }
 
@@ -129,10 +129,10 @@ fn cache_entry(name: &str) -> anyhow::Result<Entry> {
 }
 
 /// Downloads packages and unpacks them into `dir`.
-fn unpack(what: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()> {
+fn unpack(description: &str, packages: &[&str], dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
-    report::command(what, Command::new("apt-get").args(["download", "-qq"]).args(packages).current_dir(dir))?;
-    let is_package = |path: &PathBuf| path.extension().is_some_and(|end| end == "deb");
+    report::command(description, Command::new("apt-get").args(["download", "-qq"]).args(packages).current_dir(dir))?;
+    let is_package = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "deb");
     for file in entries(dir).into_iter().filter(is_package) {
         report::quiet(Command::new("dpkg-deb").arg("-x").arg(&file).arg(dir))?;
         std::fs::remove_file(file)?;
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn a_package_that_cannot_be_had_keeps_no_other_away() {
+    fn installs_others_when_one_package_fails() {
         let installed = RefCell::new(Vec::new());
-        let failed = each_if_not_all(&["curl", "no-such-package", "git"], |packages| {
+        let failed = install_with_fallback(&["curl", "no-such-package", "git"], |packages| {
             if packages.contains(&"no-such-package") {
                 bail!("unable to locate {packages:?}");
             }

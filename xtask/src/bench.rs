@@ -5,23 +5,23 @@ use std::process::{Command, ExitCode};
 use anyhow::{bail, ensure};
 
 use crate::stage::Stage;
-use crate::tools::Need;
+use crate::tools::ToolSet;
 use crate::{lint, pinned, places, report, setup};
 
-const SECONDS: u64 = 6;
-const ROUNDS: usize = 3;
+const DEFAULT_SECONDS: u64 = 6;
+const DEFAULT_ROUNDS: usize = 3;
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// What to measure
     #[arg(value_enum)]
-    what: What,
+    what: Benchmark,
     /// Seconds of each measurement
-    #[arg(long, default_value_t = SECONDS)]
+    #[arg(long, default_value_t = DEFAULT_SECONDS)]
     seconds: u64,
     /// How often each proxy is measured
-    #[arg(long, default_value_t = ROUNDS)]
+    #[arg(long, default_value_t = DEFAULT_ROUNDS)]
     rounds: usize,
     /// Only this case, without writing anything down
     #[arg(long)]
@@ -32,7 +32,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-enum What {
+enum Benchmark {
     /// Mutual TLS in, plain HTTP/1.1 to the guest's relay; against HAProxy
     Ingress,
     /// What a guest asks for: proxy requests and tunnels; against Envoy
@@ -44,11 +44,11 @@ enum What {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    if matches!(args.what, What::Isolation) {
+    if matches!(args.what, Benchmark::Isolation) {
         return isolation(args);
     }
-    let tools = if matches!(args.what, What::Syscalls) { Need::Microvm } else { Need::Bench };
-    setup::install(&[Need::Namespaces, Need::Lab, tools])?;
+    let tools = if matches!(args.what, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
+    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
     let mut build = places::cargo();
     build.args([
         "build",
@@ -68,10 +68,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
     match args.what {
-        What::Isolation => unreachable!("handled above"),
-        What::Ingress => bench.arg("ingress"),
-        What::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
-        What::Syscalls => bench.arg("syscalls").envs(Stage::default().env()?),
+        Benchmark::Isolation => unreachable!("handled above"),
+        Benchmark::Ingress => bench.arg("ingress"),
+        Benchmark::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
+        Benchmark::Syscalls => bench.arg("syscalls").envs(Stage::default().env()?),
     };
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]).arg("--bins").arg(&bins);
     match &args.case {
@@ -89,7 +89,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Runs the test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
 fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(!args.json && (args.seconds, args.rounds) == (SECONDS, ROUNDS), "`isolation` supports only --case");
+    ensure!(!args.json && (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS), "`isolation` supports only --case");
     ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
     let all = vec!["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
     let mut cargo = places::cargo();

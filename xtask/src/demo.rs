@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 use anyhow::bail;
 
 use crate::stage::Stage;
-use crate::tools::Need;
+use crate::tools::ToolSet;
 use crate::{places, report, setup};
 
 /// Arguments of `cargo xtask demo`.
@@ -38,14 +38,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.guest == Guest::Microvm && !nix::unistd::geteuid().is_root() {
         bail!("microVM guests need root; without root try: cargo xtask demo --guest process");
     }
-    let (guest, needs): (_, &[Need]) = match args.guest {
-        Guest::Microvm => ("microvm", &[Need::Namespaces, Need::Lab, Need::Microvm]),
-        Guest::Process => ("process", &[Need::Namespaces, Need::Lab]),
+    let (guest, needs): (_, &[ToolSet]) = match args.guest {
+        Guest::Microvm => ("microvm", &[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm]),
+        Guest::Process => ("process", &[ToolSet::Namespaces, ToolSet::Lab]),
     };
     setup::install(needs)?;
     if args.spire {
         // Last, so that other missing tools are reported before this long build.
-        setup::install(&[Need::Spire])?;
+        setup::install(&[ToolSet::Spire])?;
     }
     // The whole workspace resolves to the same features as the tests, so they reuse this build.
     report::command("building the workspace", places::cargo().args(["build", "--workspace", "--bins"]))?;

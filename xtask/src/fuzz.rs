@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 use crate::{places, report};
 
 /// What libFuzzer needs in every crate that it looks into.
-const COUNTERS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
+const COVERAGE_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions -Coverflow-checks";
 /// Longest input, in bytes: beyond every limit of the parsers.
 const MAX_LEN: usize = 64 * 1024;
 /// An input that takes longer is a finding, in seconds.
-const TIMEOUT: usize = 10;
+const INPUT_TIMEOUT_SECS: usize = 10;
 /// More memory than this is a finding, in MiB.
-const MEMORY: usize = 2048;
+const RSS_LIMIT_MIB: usize = 2048;
 
 /// Arguments of `cargo xtask fuzz`.
 #[derive(clap::Args)]
@@ -47,7 +47,7 @@ struct Bin {
 
 /// What became of one target.
 #[derive(Serialize)]
-pub(crate) struct Outcome {
+pub(crate) struct FuzzResult {
     pub(crate) target: String,
     /// Inputs that were tried.
     runs: u64,
@@ -58,17 +58,17 @@ pub(crate) struct Outcome {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let outcomes = run_targets(&chosen(&args.targets)?, args.seconds)?;
+    let results = run_targets(&select_targets(&args.targets)?, args.seconds)?;
     if args.json {
-        println!("{}", serde_json::to_string(&outcomes)?);
+        println!("{}", serde_json::to_string(&results)?);
     } else {
-        table(&outcomes);
+        print_table(&results);
     }
-    Ok(if outcomes.iter().any(|outcome| outcome.finding.is_some()) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if results.iter().any(|result| result.finding.is_some()) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Builds the targets and runs each for `seconds`.
-pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Vec<Outcome>> {
+pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Vec<FuzzResult>> {
     let bins = build(targets)?;
     targets
         .iter()
@@ -83,35 +83,35 @@ pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
     Ok(manifest.bin.into_iter().map(|bin| bin.name).collect())
 }
 
-fn chosen(asked: &[String]) -> anyhow::Result<Vec<String>> {
+fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
     let all = targets()?;
-    if let Some(unknown) = asked.iter().find(|name| !all.contains(name)) {
+    if let Some(unknown) = requested.iter().find(|name| !all.contains(name)) {
         bail!("there is no target {unknown}; there are {}", all.join(", "));
     }
-    Ok(if asked.is_empty() { all } else { asked.to_vec() })
+    Ok(if requested.is_empty() { all } else { requested.to_vec() })
 }
 
 /// With `--target`, so that build scripts and macros are built without counters.
 fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
-    let host = host()?;
-    let folder = places::target_dir()?.join("fuzz");
+    let host = host_triple()?;
+    let dir = places::target_dir()?.join("fuzz");
     let mut build = places::cargo();
     build.args(["build", "--package", "nova-fuzz", "--features", "libfuzzer", "--target", &host]);
     for target in targets {
         build.args(["--bin", target]);
     }
-    build.env("CARGO_TARGET_DIR", &folder).env("RUSTFLAGS", COUNTERS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
+    build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
     report::command("building the targets (minutes the first time)", &mut build)?;
-    Ok(folder.join(host).join("debug"))
+    Ok(dir.join(host).join("debug"))
 }
 
-fn host() -> anyhow::Result<String> {
+fn host_triple() -> anyhow::Result<String> {
     let version = report::quiet(Command::new("rustc").arg("-vV"))?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
     Ok(host.context("rustc does not say what it builds for")?.to_owned())
 }
 
-fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
+fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
     let corpus = places::work_dir("corpus")?.join(target);
     let artifacts = places::root().join("tests/fuzz/artifacts").join(target);
     std::fs::create_dir_all(&corpus)?;
@@ -121,33 +121,33 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<Outcome> {
     let seeds = Some(places::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
     command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
-    command.arg(format!("-timeout={TIMEOUT}")).arg(format!("-rss_limit_mb={MEMORY}")).arg("-print_final_stats=1");
+    command.arg(format!("-timeout={INPUT_TIMEOUT_SECS}")).arg(format!("-rss_limit_mb={RSS_LIMIT_MIB}")).arg("-print_final_stats=1");
     let output = command.output().with_context(|| format!("cannot run {target}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // Not a directory listing, which would miss a crash that an earlier run has already saved.
-    let finding = said.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
+    let finding = stderr.lines().rev().find_map(|line| Some(PathBuf::from(line.split_once("Test unit written to ")?.1)));
     if !output.status.success() && finding.is_none() {
-        bail!("{target} ended with {} and left no input behind:\n{said}", output.status);
+        bail!("{target} ended with {} and left no input behind:\n{stderr}", output.status);
     }
-    Ok(Outcome { target: target.to_owned(), runs: runs(&said), corpus: files(&corpus)?.len(), finding })
+    Ok(FuzzResult { target: target.to_owned(), runs: parse_runs(&stderr), corpus: list_files(&corpus)?.len(), finding })
 }
 
-fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+fn list_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-fn runs(said: &str) -> u64 {
-    let stat = said.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
+fn parse_runs(stderr: &str) -> u64 {
+    let stat = stderr.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
     stat.and_then(|number| number.trim().parse().ok()).unwrap_or_default()
 }
 
-fn table(outcomes: &[Outcome]) {
+fn print_table(results: &[FuzzResult]) {
     println!("{:<24} {:>12} {:>8}  finding", "target", "runs", "corpus");
-    for outcome in outcomes {
-        let finding = outcome.finding.as_ref().map_or("none".to_owned(), |file| {
+    for result in results {
+        let finding = result.finding.as_ref().map_or("none".to_owned(), |file| {
             let root = places::root();
             file.strip_prefix(&root).unwrap_or(file).display().to_string()
         });
-        println!("{:<24} {:>12} {:>8}  {finding}", outcome.target, outcome.runs, outcome.corpus);
+        println!("{:<24} {:>12} {:>8}  {finding}", result.target, result.runs, result.corpus);
     }
 }

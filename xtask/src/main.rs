@@ -50,7 +50,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
         Command::PolicyWasm(args) => policy_wasm::run(&args),
         Command::Lint => lint::run(),
     };
-    match done {
+    match result {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");

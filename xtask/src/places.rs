@@ -21,20 +21,20 @@ pub(crate) fn cargo() -> Command {
 
 /// The root of the workspace.
 pub(crate) fn root() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.parent().unwrap_or(here).to_owned()
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest_dir.parent().unwrap_or(manifest_dir).to_owned()
 }
 
 /// Cargo's target folder, wherever the user put it.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
-    static ASKED: OnceLock<PathBuf> = OnceLock::new();
-    if let Some(known) = ASKED.get() {
-        return Ok(known.clone());
+    static TARGET_DIR: OnceLock<PathBuf> = OnceLock::new();
+    if let Some(cached) = TARGET_DIR.get() {
+        return Ok(cached.clone());
     }
     let text = report::quiet(cargo().args(["metadata", "--no-deps", "--format-version", "1", "--offline"]))?;
     let metadata: serde_json::Value = serde_json::from_str(&text)?;
-    let folder = metadata["target_directory"].as_str().context("cargo metadata names no target folder")?;
-    Ok(ASKED.get_or_init(|| folder.into()).clone())
+    let dir = metadata["target_directory"].as_str().context("cargo metadata names no target folder")?;
+    Ok(TARGET_DIR.get_or_init(|| dir.into()).clone())
 }
 
 /// Finds a program in [`search_path`], or checks an absolute path.

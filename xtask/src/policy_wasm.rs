@@ -11,10 +11,10 @@ use anyhow::{Context, bail};
 use crate::pinned::OPA;
 use crate::{places, report};
 
-const FOLDER: &str = "policy/rego";
-const REGO: &str = "authz.rego";
-const WASM: &str = "policy.wasm";
-const SUMS: &str = "policy.wasm.sha256";
+const REGO_DIR: &str = "policy/rego";
+const REGO_FILE: &str = "authz.rego";
+const WASM_FILE: &str = "policy.wasm";
+const CHECKSUM_FILE: &str = "policy.wasm.sha256";
 const ENTRY_POINT: &str = "nova/authz/decision";
 
 /// Arguments of `cargo xtask policy-wasm`.
@@ -31,30 +31,30 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if !version.lines().any(|line| line == format!("Version: {}", OPA.version)) {
         bail!("{} is not OPA {}; install that version, or micromamba", opa.display(), OPA.version);
     }
-    let folder = places::root().join(FOLDER);
-    let built = build(&opa, &folder)?;
-    let path = folder.join(WASM);
+    let dir = places::root().join(REGO_DIR);
+    let built = build(&opa, &dir)?;
+    let path = dir.join(WASM_FILE);
     if args.check {
         if std::fs::read(&path).with_context(|| path.display().to_string())? != built {
-            bail!("{FOLDER}/{WASM} is not what OPA {} makes of {REGO}; run: cargo xtask policy-wasm", OPA.version);
+            bail!("{REGO_DIR}/{WASM_FILE} is not what OPA {} makes of {REGO_FILE}; run: cargo xtask policy-wasm", OPA.version);
         }
     } else {
         std::fs::write(&path, &built)?;
-        let sums = report::quiet(Command::new("sha256sum").args([REGO, WASM]).current_dir(&folder))?;
-        std::fs::write(folder.join(SUMS), sums)?;
-        eprintln!("wrote {FOLDER}/{WASM}: {} bytes", built.len());
+        let sums = report::quiet(Command::new("sha256sum").args([REGO_FILE, WASM_FILE]).current_dir(&dir))?;
+        std::fs::write(dir.join(CHECKSUM_FILE), sums)?;
+        eprintln!("wrote {REGO_DIR}/{WASM_FILE}: {} bytes", built.len());
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Builds in a folder of its own, from a relative path: OPA writes the paths it was given into what it makes.
-fn build(opa: &Path, folder: &Path) -> anyhow::Result<Vec<u8>> {
+fn build(opa: &Path, dir: &Path) -> anyhow::Result<Vec<u8>> {
     let work = places::work_dir("policy-wasm")?;
-    std::fs::copy(folder.join(REGO), work.join(REGO))?;
+    std::fs::copy(dir.join(REGO_FILE), work.join(REGO_FILE))?;
     let mut build = Command::new(opa);
-    build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO]).current_dir(&work);
+    build.args(["build", "-t", "wasm", "-e", ENTRY_POINT, "-o", "bundle.tar.gz", REGO_FILE]).current_dir(&work);
     report::command("compiling the Rego with OPA", &mut build)?;
     // OPA's archives have names with a slash in front.
     report::quiet(Command::new("tar").args(["-xzf", "bundle.tar.gz", "/policy.wasm"]).current_dir(&work))?;
-    Ok(std::fs::read(work.join(WASM))?)
+    Ok(std::fs::read(work.join(WASM_FILE))?)
 }

@@ -7,49 +7,49 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 
 /// How often a step that takes long says that it still runs.
-const HEARTBEAT: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(50);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `action` as a named step.
-pub(crate) fn step<T>(what: &str, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub(crate) fn step<T>(description: &str, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
-    eprint!("{what} ...");
+    eprint!("{description} ...");
     let _ = std::io::stderr().flush();
     let result = action();
-    let word = if result.is_ok() { "done" } else { "FAILED" };
-    eprintln!(" {word} ({:.1} s)", start.elapsed().as_secs_f64());
+    let outcome = if result.is_ok() { "done" } else { "FAILED" };
+    eprintln!(" {outcome} ({:.1} s)", start.elapsed().as_secs_f64());
     result
 }
 
 /// Runs a command as a step, quiet unless it fails; a long one shows that it lives.
-pub(crate) fn command(what: &str, command: &mut Command) -> anyhow::Result<String> {
-    step(what, || quiet(command))
+pub(crate) fn command(description: &str, command: &mut Command) -> anyhow::Result<String> {
+    step(description, || quiet(command))
 }
 
 /// Runs a command to its end and returns its standard output; its standard error is shown only if it fails.
 pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
-    let shown = format!("{command:?}");
+    let command_line = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot run {shown}"))?;
+        .with_context(|| format!("cannot run {command_line}"))?;
     let stdout = drain(child.stdout.take());
     let stderr = drain(child.stderr.take());
     let status = wait(&mut child)?;
-    let text = |thread: std::thread::JoinHandle<Vec<u8>>| {
+    let join_output = |thread: std::thread::JoinHandle<Vec<u8>>| {
         String::from_utf8_lossy(&thread.join().unwrap_or_default()).into_owned()
     };
-    let (stdout, stderr) = (text(stdout), text(stderr));
+    let (stdout, stderr) = (join_output(stdout), join_output(stderr));
     if !status.success() {
-        bail!("{shown} ended with {status}\n{}{}", tail(&stdout), tail(&stderr));
+        bail!("{command_line} ended with {status}\n{}{}", tail(&stdout), tail(&stderr));
     }
     Ok(stdout)
 }
 
 fn wait(child: &mut Child) -> anyhow::Result<std::process::ExitStatus> {
-    let mut next = Instant::now() + HEARTBEAT;
+    let mut next = Instant::now() + HEARTBEAT_INTERVAL;
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
@@ -57,9 +57,9 @@ fn wait(child: &mut Child) -> anyhow::Result<std::process::ExitStatus> {
         if Instant::now() > next {
             eprint!(".");
             let _ = std::io::stderr().flush();
-            next += HEARTBEAT;
+            next += HEARTBEAT_INTERVAL;
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -6,21 +6,21 @@ use anyhow::ensure;
 use clap::ValueEnum;
 
 use crate::apt;
-use crate::tools::{Need, TOOLS, Tool};
+use crate::tools::{ToolSet, TOOLS, Tool};
 
 /// Arguments of `cargo xtask setup`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// What the tools are for; everything without any
     #[arg(value_enum)]
-    needs: Vec<Need>,
+    needs: Vec<ToolSet>,
     /// Only say what is missing
     #[arg(long)]
     check: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let all = Need::value_variants();
+    let all = ToolSet::value_variants();
     let needs = if args.needs.is_empty() { all } else { &args.needs };
     if args.check { check(needs) } else { install(needs) }?;
     eprintln!("all tools are installed");
@@ -28,10 +28,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Installs the missing tools. One failure does not stop the others; the error lists all failures.
-pub(crate) fn install(needs: &[Need]) -> anyhow::Result<()> {
+pub(crate) fn install(needs: &[ToolSet]) -> anyhow::Result<()> {
     let packages: Vec<&str> = missing(needs).filter(|tool| matches!(tool, Tool::Package(..))).map(Tool::name).collect();
     let mut failures = apt::install(&packages);
-    failures.extend(tools(needs).filter_map(|tool| tool.make().err()));
+    failures.extend(tools(needs).filter_map(|tool| tool.install().err()));
     ensure!(
         failures.is_empty(),
         "{}",
@@ -41,16 +41,16 @@ pub(crate) fn install(needs: &[Need]) -> anyhow::Result<()> {
 }
 
 /// Fails with the names of the missing tools.
-pub(crate) fn check(needs: &[Need]) -> anyhow::Result<()> {
+pub(crate) fn check(needs: &[ToolSet]) -> anyhow::Result<()> {
     let names: Vec<&str> = missing(needs).map(Tool::name).collect();
     ensure!(names.is_empty(), "missing {}", names.join(", "));
     Ok(())
 }
 
-fn tools(needs: &[Need]) -> impl Iterator<Item = &'static Tool> {
+fn tools(needs: &[ToolSet]) -> impl Iterator<Item = &'static Tool> {
     TOOLS.iter().filter(|(sets, _)| sets.iter().any(|set| needs.contains(set))).map(|(_, tool)| tool)
 }
 
-fn missing(needs: &[Need]) -> impl Iterator<Item = &'static Tool> {
+fn missing(needs: &[ToolSet]) -> impl Iterator<Item = &'static Tool> {
     tools(needs).filter(|tool| tool.find().is_none())
 }

@@ -12,7 +12,7 @@ use crate::{places, report};
 
 pub(crate) const VERSION: &str = "1.15.3";
 /// Of its sources, as Go computes it. Its go.sum pins everything else.
-const SUM: &str = "h1:z1h9DOYWtPdPQiKL2F+BShzfTq0k235tdROg0WRo8S8=";
+const MODULE_SUM: &str = "h1:z1h9DOYWtPdPQiKL2F+BShzfTq0k235tdROg0WRo8S8=";
 pub(crate) const PROGRAMS: [&str; 2] = ["spire-server", "spire-agent"];
 /// The plugins that the configurations in tests/e2e/spire name.
 const PLUGINS: [&str; 4] = ["disk", "jointoken", "memory", "unix"];
@@ -20,7 +20,7 @@ const PLUGINS: [&str; 4] = ["disk", "jointoken", "memory", "unix"];
 /// What `go mod download` says.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Module {
+struct GoModule {
     dir: PathBuf,
     sum: String,
 }
@@ -30,8 +30,8 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
     let (source, bin) = (dir.join("source"), dir.join("bin"));
     fs::create_dir_all(&bin)?;
     unpack(&source)?;
-    for part in ["server", "agent"] {
-        slim(&source.join("pkg").join(part).join("catalog"))?;
+    for component in ["server", "agent"] {
+        prune_catalog(&source.join("pkg").join(component).join("catalog"))?;
     }
     let mut build = places::go("build")?;
     build.args(["-mod=readonly", "-o"]).arg(bin);
@@ -44,35 +44,35 @@ pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
 fn unpack(source: &Path) -> anyhow::Result<()> {
     let mut download = places::go("mod")?;
     download.args(["download", "-json", &format!("github.com/spiffe/spire@v{VERSION}")]);
-    let module: Module = serde_json::from_str(&report::quiet(&mut download)?)?;
-    ensure!(module.sum == SUM, "its sources are not those that are expected: {} instead of {SUM}", module.sum);
+    let module: GoModule = serde_json::from_str(&report::quiet(&mut download)?)?;
+    ensure!(module.sum == MODULE_SUM, "its sources are not those that are expected: {} instead of {MODULE_SUM}", module.sum);
     report::quiet(Command::new("cp").args(["-r", "--no-preserve=mode"]).arg(module.dir).arg(source)).map(drop)
 }
 
 /// Takes the plugins that are not used out of the lists in a folder.
-fn slim(lists: &Path) -> anyhow::Result<()> {
-    for file in fs::read_dir(lists)? {
+fn prune_catalog(catalog_dir: &Path) -> anyhow::Result<()> {
+    for file in fs::read_dir(catalog_dir)? {
         let path = file?.path();
         let text = fs::read_to_string(&path)?;
-        fs::write(&path, without_unused(&text))?;
+        fs::write(&path, remove_unused_plugins(&text))?;
     }
     Ok(())
 }
 
 /// A list of plugins without those that are not used: neither their imports nor the lines that put them into the list.
-fn without_unused(list: &str) -> String {
-    let listed = |line| str::trim(line).strip_suffix(".BuiltIn(),");
-    let unused: Vec<&str> = list.lines().filter_map(listed).filter(|name| !PLUGINS.contains(name)).collect();
-    let goes = |line| listed(line).or_else(|| plugin(line)).is_some_and(|name| unused.contains(&name));
-    list.lines().filter(|line| !goes(line)).flat_map(|line| [line, "\n"]).collect()
+fn remove_unused_plugins(source: &str) -> String {
+    let builtin_name = |line| str::trim(line).strip_suffix(".BuiltIn(),");
+    let unused: Vec<&str> = source.lines().filter_map(builtin_name).filter(|name| !PLUGINS.contains(name)).collect();
+    let is_unused = |line| builtin_name(line).or_else(|| imported_plugin(line)).is_some_and(|name| unused.contains(&name));
+    source.lines().filter(|line| !is_unused(line)).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// The name that an import gives to a plugin: `disk` for `"…/plugin/keymanager/disk"`, unless another one stands before it.
-fn plugin(line: &str) -> Option<&str> {
-    let (renamed, path) = line.trim().strip_suffix('"')?.split_once('"')?;
+fn imported_plugin(line: &str) -> Option<&str> {
+    let (alias, path) = line.trim().strip_suffix('"')?.split_once('"')?;
     let (_, kind_and_name) = path.split_once("/plugin/")?;
     let (_, name) = kind_and_name.split_once('/')?;
-    Some(if renamed.is_empty() { name } else { renamed.trim() })
+    Some(if alias.is_empty() { name } else { alias.trim() })
 }
 
 #[cfg(test)]
@@ -80,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_keeps_the_plugins_that_are_used_and_everything_else() {
-        let list = r#"import (
+    fn removes_only_unused_plugins() {
+        let source = r#"import (
 	"example.org/pkg/server/plugin/keymanager"
 	"example.org/pkg/server/plugin/keymanager/cloud"
 	"example.org/pkg/server/plugin/keymanager/disk"
@@ -95,7 +95,7 @@ var list = []BuiltIn{
 	renamed.BuiltIn(),
 }
 "#;
-        let wanted = r#"import (
+        let expected = r#"import (
 	"example.org/pkg/server/plugin/keymanager"
 	"example.org/pkg/server/plugin/keymanager/disk"
 	"example.org/pkg/server/plugin/keymanager/special"
@@ -105,6 +105,6 @@ var list = []BuiltIn{
 	disk.BuiltIn(),
 }
 "#;
-        assert_eq!(without_unused(list), wanted);
+        assert_eq!(remove_unused_plugins(source), expected);
     }
 }

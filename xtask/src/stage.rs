@@ -23,7 +23,7 @@ impl Stage {
     /// Returns the environment variables. `NOVA_STAGE` is the JSON form of `nova_e2e::lab::stage::Stage`.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
         let (kernel, modules) = apt::kernel().unzip();
-        let kubernetes = KUBERNETES.find().zip(apt::node());
+        let kubernetes = KUBERNETES.find().zip(apt::node_dir());
         let stage = json!({
             "qemu": places::find("qemu-system-x86_64"),
             "kernel": kernel,
@@ -49,9 +49,9 @@ fn link_tools() -> anyhow::Result<PathBuf> {
         let Some(dir) = tool.find().filter(|dir| *dir != links) else { continue };
         for program in tool.programs {
             // Replaced atomically, because another run may be using the link.
-            let new = links.join(format!(".{}", std::process::id()));
-            std::os::unix::fs::symlink(dir.join(program), &new)?;
-            fs::rename(new, links.join(program))?;
+            let temp_link = links.join(format!(".{}", std::process::id()));
+            std::os::unix::fs::symlink(dir.join(program), &temp_link)?;
+            fs::rename(temp_link, links.join(program))?;
         }
     }
     Ok(links)

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use self::Need::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
+use self::ToolSet::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
 use crate::pinned::{self, Pinned};
 use crate::{apt, places, report};
 
 /// A set of tools that are used together.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Need {
+pub(crate) enum ToolSet {
     /// util-linux and iproute2
     Namespaces,
     /// Programs that the demo and the examples call
@@ -43,7 +43,7 @@ pub(crate) enum Tool {
     GoClients,
 }
 
-pub(crate) const TOOLS: &[(&[Need], Tool)] = &[
+pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Lab], Package("curl", "curl")),
     (&[Namespaces], Package("ip", "iproute2")),
     (&[Interop, Microvm, Switch], Package("ping", "iputils-ping")),
@@ -106,19 +106,19 @@ impl Tool {
         match self {
             Package(program, _) => places::find(program),
             Kernel => apt::kernel().map(|(kernel, _)| kernel),
-            NodePackages => apt::node(),
+            NodePackages => apt::node_dir(),
             Cached(tool) => tool.find(),
             GoClients => Some(places::work_dir("bin").ok()?.join(self.name())).filter(|path| path.is_file()),
         }
     }
 
     /// Makes it, unless it is there. Packages are installed together: [`apt::install`].
-    pub(crate) fn make(&self) -> anyhow::Result<()> {
+    pub(crate) fn install(&self) -> anyhow::Result<()> {
         match self {
             Package(..) => Ok(()),
             Kernel if apt::kernel().is_some() => Ok(()),
             Kernel => apt::unpack_kernel(),
-            NodePackages if apt::node().is_some() => Ok(()),
+            NodePackages if apt::node_dir().is_some() => Ok(()),
             NodePackages => apt::unpack_node(),
             Cached(tool) => tool.install().map(drop),
             // Always rebuilt, because the sources may have changed. Go's build cache makes that cheap.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 
 use crate::stage::Stage;
-use crate::tools::Need;
+use crate::tools::ToolSet;
 use crate::{places, setup};
 
 /// Arguments of `cargo xtask transparency`.
@@ -20,7 +20,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    setup::install(&[Need::Namespaces, Need::Lab, Need::Interop])?;
+    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Interop])?;
     let mut cargo = places::cargo();
     cargo.args(["test", "--quiet", "--workspace", "--test", "transparency", "--", "--table"]).args(&args.only);
     cargo.envs(Stage::default().env()?);

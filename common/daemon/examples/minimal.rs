@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use clap::Parser;
-use nova_daemon::admin::{Ask, Code, Failure, OperatorSocket};
-use nova_daemon::audit::{Lines, Log, Purpose};
+use nova_daemon::admin::{AdminClient, ErrorCode, AdminError, AdminSocket};
+use nova_daemon::audit::{RecordBuffer, AuditLog, LogDescription};
 use nova_daemon::config::{self, Document};
-use nova_daemon::file_watch::Versions;
-use nova_daemon::part::{Part, Parts};
+use nova_daemon::file_watch::FileVersions;
+use nova_daemon::part::{Component, ComponentRegistry};
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::{self, Ending};
+use nova_daemon::process::{self, ShutdownSignal};
 use nova_daemon::report::Report;
 use nova_daemon::terminal::{CliError, table};
 use nova_daemon::{admin, file_watch};
@@ -40,11 +40,11 @@ enum Command {
         config: PathBuf,
     },
     /// Say whether it works
-    Ready(Ask),
+    Ready(AdminClient),
     /// Ask for a word
     Ask {
         #[command(flatten)]
-        how: Ask,
+        client: AdminClient,
         word: String,
     },
 }
@@ -52,7 +52,7 @@ enum Command {
 /// What can be asked on the socket.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-enum Question {
+enum AdminRequest {
     Ready,
     Ask { word: String },
 }
@@ -68,7 +68,7 @@ impl Config {
     fn load(path: &Path) -> Result<Self, Report> {
         let text = config::read(path)?;
         let document = Document::new(&text, path);
-        document.only_sections(&["node", "words", "audit", "admin"]);
+        document.deny_unknown_sections(&["node", "words", "audit", "admin"]);
         let mut node = document.optional_section("node");
         let run_as = config::run_as(&mut node);
         node.finish();
@@ -80,23 +80,23 @@ impl Config {
         section.finish();
         let socket = config::admin_socket(&document);
         document.finish()?;
-        let all = || Some(Self { run_as, words: words?, audit: audit?, socket: socket? });
-        all().ok_or_else(Report::default)
+        let build = || Some(Self { run_as, words: words?, audit: audit?, socket: socket? });
+        build().ok_or_else(Report::default)
     }
 }
 
 /// The words that are allowed, as their file says now.
-struct Words {
+struct Allowlist {
     file: PathBuf,
     allowed: Mutex<BTreeSet<String>>,
 }
 
-impl Part for Words {
+impl Component for Allowlist {
     fn name(&self) -> String {
         "words".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -105,7 +105,7 @@ impl Part for Words {
         is_empty.then(|| format!("no word is allowed; write some into {}", self.file.display()))
     }
 
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         file_watch::versions([self.file.clone()])
     }
 
@@ -121,13 +121,13 @@ fn main() -> ExitCode {
     let outcome = match Command::parse() {
         Command::Run { config } => load(&config).and_then(|config| run(&config).map_err(CliError::Failure)),
         Command::Check { config } => load(&config).map(|_| println!("no mistakes")),
-        Command::Ready(how) => how.show(&Question::Ready, render).map(drop),
-        Command::Ask { how, word } => how.show(&Question::Ask { word }, render).map(drop),
+        Command::Ready(client) => client.show(&AdminRequest::Ready, render).map(drop),
+        Command::Ask { client, word } => client.show(&AdminRequest::Ask { word }, render).map(drop),
     };
     outcome.map_or_else(
         |error| {
             eprintln!("{error}");
-            error.code()
+            error.exit_code()
         },
         |()| ExitCode::SUCCESS,
     )
@@ -137,8 +137,8 @@ fn load(path: &Path) -> Result<Config, CliError> {
     Config::load(path).map_err(|report| CliError::BadInput(report.to_string()))
 }
 
-fn render(answer: &Value) -> Result<String, serde_json::Error> {
-    let rows = answer.as_object().into_iter().flatten().map(|(name, value)| [name.clone(), value.to_string()]);
+fn render(response: &Value) -> Result<String, serde_json::Error> {
+    let rows = response.as_object().into_iter().flatten().map(|(name, value)| [name.clone(), value.to_string()]);
     Ok(table(["what", "how"], rows.collect(), "nothing"))
 }
 
@@ -150,32 +150,32 @@ fn run(config: &Config) -> Result<(), String> {
 }
 
 async fn serve(config: &Config) -> Result<(), String> {
-    let mut ending = Ending::watch().map_err(|error| error.to_string())?;
-    let purpose = Purpose { name: "the log of words", while_it_fails: "no word is allowed until it can" };
-    let log = Log::open(&config.audit, purpose).map_err(|error| format!("{}: {error}", config.audit.display()))?;
-    let words = Arc::new(Words { file: config.words.clone(), allowed: Mutex::default() });
-    let parts = Parts::new(vec![Arc::clone(&words) as _]);
-    tokio::spawn(Arc::clone(&parts).follow());
-    let socket = OperatorSocket::bind(&config.socket).map_err(|error| error.to_string())?;
-    let records = log.clone();
-    let answer = move |question| match question {
-        Question::Ready => {
-            let needed: Vec<_> = parts.needed().collect();
-            let ready = needed.iter().all(|(_, problem)| problem.is_none());
-            Ok(json!({"ready": ready, "needed": needed, "warnings": parts.warnings(SystemTime::now())}))
+    let mut shutdown = ShutdownSignal::install().map_err(|error| error.to_string())?;
+    let description = LogDescription { name: "the log of words", impact: "no word is allowed until it can" };
+    let log = AuditLog::open(&config.audit, description).map_err(|error| format!("{}: {error}", config.audit.display()))?;
+    let words = Arc::new(Allowlist { file: config.words.clone(), allowed: Mutex::default() });
+    let components = ComponentRegistry::new(vec![Arc::clone(&words) as _]);
+    tokio::spawn(Arc::clone(&components).watch());
+    let socket = AdminSocket::bind(&config.socket).map_err(|error| error.to_string())?;
+    let audit_log = log.clone();
+    let handler = move |request| match request {
+        AdminRequest::Ready => {
+            let required: Vec<_> = components.required().collect();
+            let ready = required.iter().all(|(_, problem)| problem.is_none());
+            Ok(json!({"ready": ready, "needed": required, "warnings": components.warnings(SystemTime::now())}))
         }
-        Question::Ask { word } => {
+        AdminRequest::Ask { word } => {
             let allowed =
-                records.is_writable() && words.allowed.lock().unwrap_or_else(PoisonError::into_inner).contains(&word);
-            records.record(&json!({"word": word, "allowed": allowed}));
+                audit_log.is_writable() && words.allowed.lock().unwrap_or_else(PoisonError::into_inner).contains(&word);
+            audit_log.record(&json!({"word": word, "allowed": allowed}));
             if allowed {
                 return Ok(json!({"allowed": word}));
             }
-            Err(Failure::new(Code::Forbidden, format!("{word:?} is not allowed"), "add it to the file of words"))
+            Err(AdminError::new(ErrorCode::Forbidden, format!("{word:?} is not allowed"), "add it to the file of words"))
         }
     };
-    admin::serve(&socket, answer, ending.wait()).await.map_err(|error| error.to_string())?;
-    match log.flush(&mut Lines::default()) {
+    admin::serve(&socket, handler, shutdown.wait()).await.map_err(|error| error.to_string())?;
+    match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),
         _ => Err("the last lines of the log may be missing".to_owned()),
     }

@@ -8,37 +8,37 @@ use tokio::time::Instant;
 /// moment and fails, again and again, is no success.
 #[derive(Debug, Clone)]
 pub struct Backoff {
-    first: Duration,
-    longest: Duration,
+    initial: Duration,
+    max: Duration,
     next: Duration,
     /// When the last pause ends.
-    tried: Option<Instant>,
+    attempt_started: Option<Instant>,
 }
 
 impl Backoff {
     /// Pauses that begin with `first` and double up to `longest`.
     #[must_use]
-    pub fn new(first: Duration, longest: Duration) -> Self {
-        Self { first, longest, next: first, tried: None }
+    pub fn new(initial: Duration, max: Duration) -> Self {
+        Self { initial, max, next: initial, attempt_started: None }
     }
 
     /// Waits for the next try: between half and all of the pause.
-    pub async fn pause(&mut self) {
-        if self.tried.is_some_and(|tried| tried.elapsed() > self.next) {
-            self.next = self.first;
+    pub async fn wait(&mut self) {
+        if self.attempt_started.is_some_and(|attempt_started| attempt_started.elapsed() > self.next) {
+            self.next = self.initial;
         }
-        let pause = jittered(self.next);
-        self.tried = Some(Instant::now() + pause);
-        self.next = (self.next * 2).min(self.longest);
-        tokio::time::sleep(pause).await;
+        let delay = jittered(self.next);
+        self.attempt_started = Some(Instant::now() + delay);
+        self.next = (self.next * 2).min(self.max);
+        tokio::time::sleep(delay).await;
     }
 }
 
-fn jittered(pause: Duration) -> Duration {
+fn jittered(delay: Duration) -> Duration {
     let mut byte = [u8::MAX];
-    let _without_randomness_the_whole_pause =
+    let _result =
         rustix::rand::getrandom(&mut byte, rustix::rand::GetRandomFlags::NONBLOCK);
-    pause / 2 + (pause / 2) * u32::from(byte[0]) / u32::from(u8::MAX)
+    delay / 2 + (delay / 2) * u32::from(byte[0]) / u32::from(u8::MAX)
 }
 
 #[cfg(test)]
@@ -46,24 +46,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_stay_within_half_and_all() {
+    fn jitter_stays_within_bounds() {
         for _ in 0..100 {
-            let pause = jittered(Duration::from_millis(100));
-            assert!((50..=100).contains(&pause.as_millis()), "{pause:?}");
+            let delay = jittered(Duration::from_millis(100));
+            assert!((50..=100).contains(&delay.as_millis()), "{delay:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pauses_grow_up_to_the_longest_and_begin_anew_after_a_try_that_lasted() {
+    async fn doubles_then_resets_after_long_attempt() {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(4));
-        for (lasted, longest) in [(0, 1), (0, 2), (3, 4), (0, 4), (5, 1), (3, 1)] {
-            tokio::time::advance(Duration::from_secs(lasted)).await;
+        for (attempt_secs, max) in [(0, 1), (0, 2), (3, 4), (0, 4), (5, 1), (3, 1)] {
+            tokio::time::advance(Duration::from_secs(attempt_secs)).await;
             let start = tokio::time::Instant::now();
-            backoff.pause().await;
-            let took = start.elapsed();
-            let longest = Duration::from_secs(longest);
+            backoff.wait().await;
+            let elapsed = start.elapsed();
+            let max = Duration::from_secs(max);
             // Timers of tokio end on the next millisecond.
-            assert!(took >= longest / 2 && took <= longest + Duration::from_millis(2), "{took:?} of {longest:?}");
+            assert!(elapsed >= max / 2 && elapsed <= max + Duration::from_millis(2), "{elapsed:?} of {max:?}");
         }
     }
 }

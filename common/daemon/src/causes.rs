@@ -4,14 +4,14 @@ use std::error::Error;
 
 /// The error and its causes, outermost first. A cause that the line has already is left out.
 #[must_use]
-pub fn on_one_line(error: &dyn Error) -> String {
+pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
+        let message = error.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&message);
         }
         cause = error.source();
     }

@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use crate::files::{self, FileError, remedy};
 
 /// Time between two looks.
-pub const EVERY: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Files that could not be used are read again after this time: a certificate may be valid by now, descriptors be free.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a file cannot be read.
 #[derive(Debug, Error)]
@@ -37,16 +37,16 @@ pub enum ReadError {
     #[error("{path} is not a regular file; publish a file there", path = .0.display())]
     NotAFile(PathBuf),
     /// It is larger than what belongs there.
-    #[error("{path} is larger than {most} bytes; it is not a file of this system", path = path.display())]
+    #[error("{path} is larger than {max_bytes} bytes; it is not a file of this system", path = path.display())]
     TooLarge {
         /// The file.
         path: PathBuf,
         /// The most that is read.
-        most: u64,
+        max_bytes: u64,
     },
     /// It was written to while it was read.
     #[error("{path} changed while it was read; it is tried again (publish with a rename to avoid this)", path = .0.display())]
-    Changing(PathBuf),
+    ChangedDuringRead(PathBuf),
 }
 
 /// What tells one content of a path from another without reading it. A rename over the path changes the inode.
@@ -81,18 +81,18 @@ pub fn fingerprint(path: &Path) -> Option<Fingerprint> {
 ///
 /// # Errors
 /// [`ReadError`], with what to do.
-pub fn read(path: &Path, most: u64) -> Result<Vec<u8>, ReadError> {
-    let failed = |error: FileError| match error {
+pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, ReadError> {
+    let to_read_error = |error: FileError| match error {
         FileError::Io(source) if source.kind() == io::ErrorKind::NotFound => ReadError::Missing(path.to_owned()),
         FileError::Io(source) => ReadError::Io { path: path.to_owned(), source },
         FileError::NotRegular(_) => ReadError::NotAFile(path.to_owned()),
-        FileError::TooLarge(most) => ReadError::TooLarge { path: path.to_owned(), most },
+        FileError::TooLarge(max_bytes) => ReadError::TooLarge { path: path.to_owned(), max_bytes },
     };
-    let file = files::open(path).map_err(failed)?;
-    let before = fingerprint_of(&file).map_err(|error| failed(error.into()))?;
-    let bytes = files::bounded(&file, most).map_err(failed)?;
-    let after = fingerprint_of(&file).map_err(|error| failed(error.into()))?;
-    if after == before { Ok(bytes) } else { Err(ReadError::Changing(path.to_owned())) }
+    let file = files::open(path).map_err(to_read_error)?;
+    let before = fingerprint_of(&file).map_err(|error| to_read_error(error.into()))?;
+    let bytes = files::read_bounded(&file, max_bytes).map_err(to_read_error)?;
+    let after = fingerprint_of(&file).map_err(|error| to_read_error(error.into()))?;
+    if after == before { Ok(bytes) } else { Err(ReadError::ChangedDuringRead(path.to_owned())) }
 }
 
 fn fingerprint_of(file: &File) -> io::Result<Fingerprint> {
@@ -100,70 +100,70 @@ fn fingerprint_of(file: &File) -> io::Result<Fingerprint> {
 }
 
 /// Files, each as it is now.
-pub type Versions = Vec<(PathBuf, Option<Fingerprint>)>;
+pub type FileVersions = Vec<(PathBuf, Option<Fingerprint>)>;
 
 /// These files, as they are now.
-pub fn versions(paths: impl IntoIterator<Item = PathBuf>) -> Versions {
+pub fn versions(paths: impl IntoIterator<Item = PathBuf>) -> FileVersions {
     paths.into_iter().map(|path| (path.clone(), fingerprint(&path))).collect()
 }
 
 /// All files of a folder, as they are now; none when it cannot be read.
 #[must_use]
-pub fn versions_in(folder: &Path) -> Versions {
+pub fn versions_in(dir: &Path) -> FileVersions {
     let mut paths: Vec<_> =
-        std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     versions(paths)
 }
 
 /// Why files have to be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
+pub enum ReloadReason {
     /// The files are new, or have changed.
     Changed,
     /// The files are as before, but could not be used then.
-    Again,
+    Retry,
 }
 
 /// When files have to be read.
 #[derive(Default)]
-pub struct Changes {
+pub struct FileWatcher {
     /// What was there when they were read last.
-    taken: Option<Versions>,
+    reported: Option<FileVersions>,
     /// What was there at the last look.
-    last: Option<Versions>,
+    previous: Option<FileVersions>,
     /// When to read them again without a change.
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
-impl Changes {
+impl FileWatcher {
     /// Waits until the files that `look` lists have to be read: the first time at once, then when they have changed, or
     /// some time after [`Changes::try_again`].
-    pub async fn next(&mut self, look: impl Fn() -> Versions) -> Why {
+    pub async fn next(&mut self, snapshot: impl Fn() -> FileVersions) -> ReloadReason {
         loop {
-            if let Some(why) = self.look(look()) {
-                return why;
+            if let Some(reason) = self.observe(snapshot()) {
+                return reason;
             }
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Notes that the files could not be used, but may be usable later as they are.
-    pub fn try_again(&mut self) {
-        self.again.get_or_insert_with(|| Instant::now() + AGAIN_AFTER);
+    pub fn schedule_retry(&mut self) {
+        self.retry_at.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
     }
 
-    fn look(&mut self, now: Versions) -> Option<Why> {
-        let is_calm = self.last.as_ref() == Some(&now);
-        let is_new = self.taken.as_ref().is_none_or(|taken| is_calm && *taken != now);
-        let is_due = is_calm && self.again.is_some_and(|at| Instant::now() >= at);
-        let why = if is_new { Some(Why::Changed) } else { is_due.then_some(Why::Again) };
-        if why.is_some() {
-            self.taken = Some(now.clone());
-            self.again = None;
+    fn observe(&mut self, current: FileVersions) -> Option<ReloadReason> {
+        let is_stable = self.previous.as_ref() == Some(&current);
+        let is_new = self.reported.as_ref().is_none_or(|reported| is_stable && *reported != current);
+        let is_due = is_stable && self.retry_at.is_some_and(|retry_at| Instant::now() >= retry_at);
+        let reason = if is_new { Some(ReloadReason::Changed) } else { is_due.then_some(ReloadReason::Retry) };
+        if reason.is_some() {
+            self.reported = Some(current.clone());
+            self.retry_at = None;
         }
-        self.last = Some(now);
-        why
+        self.previous = Some(current);
+        reason
     }
 }
 
@@ -171,27 +171,27 @@ impl Changes {
 mod tests {
     use super::*;
 
-    fn version(size: u64) -> Versions {
+    fn version(size: u64) -> FileVersions {
         let fingerprint = Fingerprint { device: 1, inode: 1, size, modified: (0, 0), changed: (0, 0) };
         vec![(PathBuf::from("file"), Some(fingerprint))]
     }
 
     #[test]
-    fn a_file_that_is_being_written_is_read_when_it_has_come_to_rest() {
-        let mut changes = Changes::default();
-        assert_eq!(changes.look(version(10)), Some(Why::Changed), "the first time at once");
-        let growing = [20, 30, 40, 40, 40, 10, 10].map(|size| changes.look(version(size)).is_some());
-        assert_eq!(growing, [false, false, false, true, false, false, true]);
+    fn waits_until_file_is_stable() {
+        let mut watcher = FileWatcher::default();
+        assert_eq!(watcher.observe(version(10)), Some(ReloadReason::Changed), "the first time at once");
+        let reported = [20, 30, 40, 40, 40, 10, 10].map(|size| watcher.observe(version(size)).is_some());
+        assert_eq!(reported, [false, false, false, true, false, false, true]);
     }
 
     #[tokio::test]
-    async fn what_may_pass_is_tried_again_without_a_change() {
-        let (mut changes, begin) = (Changes::default(), Instant::now());
-        assert_eq!(changes.next(|| version(1)).await, Why::Changed);
-        changes.try_again();
-        assert_eq!(changes.next(|| version(1)).await, Why::Again);
-        assert!(begin.elapsed() >= AGAIN_AFTER);
-        let never = tokio::time::timeout(AGAIN_AFTER * 2, changes.next(|| version(1))).await;
-        assert!(never.is_err(), "it was good");
+    async fn retries_unchanged_files_on_request() {
+        let (mut watcher, start) = (FileWatcher::default(), Instant::now());
+        assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Changed);
+        watcher.schedule_retry();
+        assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Retry);
+        assert!(start.elapsed() >= RETRY_DELAY);
+        let result = tokio::time::timeout(RETRY_DELAY * 2, watcher.next(|| version(1))).await;
+        assert!(result.is_err(), "it was good");
     }
 }

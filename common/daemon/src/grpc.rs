@@ -17,13 +17,13 @@ use crate::unix::UnixStream;
 /// Connects to one socket, and talks to nobody but the program that should serve it. For
 /// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector); the address that is given there is a formality.
 #[derive(Clone)]
-pub struct Connector {
+pub struct UnixConnector {
     socket: Arc<Path>,
     uid: u32,
     remedy: &'static str,
 }
 
-impl Connector {
+impl UnixConnector {
     /// A connector to `socket`, which must be served by root or the user `uid`. `remedy` says what to do about another one.
     #[must_use]
     pub fn new(socket: PathBuf, uid: u32, remedy: &'static str) -> Self {
@@ -31,7 +31,7 @@ impl Connector {
     }
 }
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for UnixConnector {
     type Response = TokioIo<UnixStream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;

@@ -78,4 +78,4 @@ pub mod watchdog;
 /// Unit tests use the allocator that knows whose each block is: see [`nova_alloc::Owner`].
 #[cfg(all(test, feature = "runtime"))]
 #[global_allocator]
-static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
+static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;

@@ -17,67 +17,67 @@ use serde::{Deserialize, Serialize};
 use thread_local::ThreadLocal;
 
 /// Sums `V` for each workload and each kind of event `L`, which is made of a few enums.
-pub struct Counts<L: Send, V: Send>(ThreadLocal<Mutex<ByWorkload<L, V>>>);
+pub struct WorkloadCounters<L: Send, V: Send>(ThreadLocal<Mutex<ByWorkload<L, V>>>);
 
 type ByWorkload<L, V> = HashMap<Box<str>, HashMap<L, V>>;
 
-impl<L: Send, V: Send> Default for Counts<L, V> {
+impl<L: Send, V: Send> Default for WorkloadCounters<L, V> {
     fn default() -> Self {
         Self(ThreadLocal::new())
     }
 }
 
-impl<L, V> Counts<L, V>
+impl<L, V> WorkloadCounters<L, V>
 where
     L: Copy + Eq + Hash + Send,
     V: Copy + Default + AddAssign + Send,
 {
     /// Adds `more` to what this thread has counted.
-    pub fn add(&self, workload: &str, what: L, more: V) {
-        let mut own = lock(self.0.get_or_default());
-        if !own.contains_key(workload) {
-            own.insert(workload.into(), HashMap::new());
+    pub fn add(&self, workload: &str, labels: L, delta: V) {
+        let mut local = lock(self.0.get_or_default());
+        if !local.contains_key(workload) {
+            local.insert(workload.into(), HashMap::new());
         }
-        if let Some(counts) = own.get_mut(workload) {
-            *counts.entry(what).or_default() += more;
+        if let Some(counts) = local.get_mut(workload) {
+            *counts.entry(labels).or_default() += delta;
         }
     }
 
     /// The sums of all threads. Workloads that are not `known` any more are forgotten.
-    pub fn sum(&self, known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>> {
-        let mut all = BTreeMap::<Box<str>, HashMap<L, V>>::new();
-        for counted in &self.0 {
-            let mut counted = lock(counted);
-            counted.retain(|workload, _| known(workload));
-            for (workload, counts) in &*counted {
-                let sums = all.entry(workload.clone()).or_default();
-                counts.iter().for_each(|(what, more)| *sums.entry(*what).or_default() += *more);
+    pub fn sum(&self, is_known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>> {
+        let mut totals = BTreeMap::<Box<str>, HashMap<L, V>>::new();
+        for shard in &self.0 {
+            let mut shard = lock(shard);
+            shard.retain(|workload, _| is_known(workload));
+            for (workload, counts) in &*shard {
+                let sums = totals.entry(workload.clone()).or_default();
+                counts.iter().for_each(|(labels, delta)| *sums.entry(*labels).or_default() += *delta);
             }
         }
-        all
+        totals
     }
 }
 
 /// A thread waits here only while the counts are added up. Each change leaves them whole, also when it ends by a panic.
-fn lock<T>(counted: &Mutex<T>) -> MutexGuard<'_, T> {
-    counted.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
+    shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// All numbers of a daemon at one moment.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Sheet(BTreeMap<String, Family>);
+pub struct MetricsSnapshot(BTreeMap<String, MetricFamily>);
 
 /// One kind of number.
 #[derive(Debug, Serialize, Deserialize)]
-struct Family {
+struct MetricFamily {
     help: String,
-    kind: Kind,
+    kind: MetricKind,
     samples: Vec<Sample>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Kind {
+enum MetricKind {
     Counter,
     Gauge,
 }
@@ -88,77 +88,77 @@ struct Sample {
     value: u64,
 }
 
-impl Sheet {
+impl MetricsSnapshot {
     /// A number that only grows. Its name ends in `_total`.
     pub fn counter(&mut self, name: &str, help: &str, labels: &[(&str, &dyn Display)], value: u64) {
-        self.add(Kind::Counter, (name, help), labels, value);
+        self.add(MetricKind::Counter, (name, help), labels, value);
     }
 
     /// A number that goes up and down.
     pub fn gauge(&mut self, name: &str, help: &str, labels: &[(&str, &dyn Display)], value: u64) {
-        self.add(Kind::Gauge, (name, help), labels, value);
+        self.add(MetricKind::Gauge, (name, help), labels, value);
     }
 
     /// Takes in the numbers of another instance, each with one more label.
-    pub fn join(&mut self, other: Self, whose: Option<(&str, &str)>) {
+    pub fn merge(&mut self, other: Self, instance_label: Option<(&str, &str)>) {
         for (name, mut family) in other.0 {
-            if let Some((label, value)) = whose {
+            if let Some((label, value)) = instance_label {
                 let label = (label.to_owned(), value.to_owned());
                 family.samples.iter_mut().for_each(|sample| sample.labels.push(label.clone()));
             }
             match self.0.entry(name) {
-                Entry::Vacant(place) => {
-                    place.insert(family);
+                Entry::Vacant(entry) => {
+                    entry.insert(family);
                 }
-                Entry::Occupied(mut there) => there.get_mut().samples.append(&mut family.samples),
+                Entry::Occupied(mut entry) => entry.get_mut().samples.append(&mut family.samples),
             }
         }
     }
 
-    fn add(&mut self, kind: Kind, (name, help): (&str, &str), labels: &[(&str, &dyn Display)], value: u64) {
+    fn add(&mut self, kind: MetricKind, (name, help): (&str, &str), labels: &[(&str, &dyn Display)], value: u64) {
         let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), value.to_string())).collect();
-        let family = || Family { help: help.to_owned(), kind, samples: Vec::new() };
+        let family = || MetricFamily { help: help.to_owned(), kind, samples: Vec::new() };
         self.0.entry(name.to_owned()).or_insert_with(family).samples.push(Sample { labels, value });
     }
 }
 
 /// The text format of Prometheus, version 0.0.4.
-impl Display for Sheet {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, Family { help, kind, samples }) in &self.0 {
+impl Display for MetricsSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (name, MetricFamily { help, kind, samples }) in &self.0 {
             let kind = match kind {
-                Kind::Counter => "counter",
-                Kind::Gauge => "gauge",
+                MetricKind::Counter => "counter",
+                MetricKind::Gauge => "gauge",
             };
-            writeln!(to, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
+            writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
             let mut lines: Vec<_> = samples.iter().map(|sample| format!("{name}{sample}")).collect();
             lines.sort();
-            lines.iter().try_for_each(|line| writeln!(to, "{line}"))?;
+            lines.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         }
         Ok(())
     }
 }
 
 impl Display for Sample {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut before = '{';
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut separator = '{';
         for (name, value) in &self.labels {
-            write!(to, "{before}{name}=\"")?;
-            for letter in value.chars() {
-                match letter {
-                    '\\' => to.write_str("\\\\")?,
-                    '"' => to.write_str("\\\"")?,
-                    '\n' => to.write_str("\\n")?,
-                    plain => to.write_char(plain)?,
+            write!(f, "{separator}{name}=\"")?;
+            for c in value.chars() {
+                match c {
+                    '\\' => f.write_str("\\\\")?,
+                    '"' => f.write_str("\\\"")?,
+                    '\n' => f.write_str("\\n")?,
+                    plain => f.write_char(plain)?,
                 }
             }
-            to.write_char('"')?;
-            before = ',';
+            f.write_char('"')?;
+            separator = ',';
         }
-        if before == ',' {
-            to.write_char('}')?;
+        if separator == ',' {
+            f.write_char('}')?;
         }
-        write!(to, " {}", self.value)
+        write!(f, " {}", self.value)
     }
 }
 
@@ -167,45 +167,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_threads_count_is_added_up_and_who_has_gone_is_forgotten() {
-        let counts = Counts::<bool, u64>::default();
+    fn sums_threads_and_drops_stale_workloads() {
+        let counts = WorkloadCounters::<bool, u64>::default();
         std::thread::scope(|scope| {
             for _ in 0..4 {
-                scope.spawn(|| (0..1000).for_each(|at| counts.add(["a", "b"][at % 2], at % 4 < 2, 1)));
+                scope.spawn(|| (0..1000).for_each(|i| counts.add(["a", "b"][i % 2], i % 4 < 2, 1)));
             }
         });
-        let all = counts.sum(|_| true);
-        assert_eq!(all["a"], HashMap::from([(true, 1000), (false, 1000)]));
+        let totals = counts.sum(|_| true);
+        assert_eq!(totals["a"], HashMap::from([(true, 1000), (false, 1000)]));
         assert_eq!(counts.sum(|workload| workload == "b").keys().collect::<Vec<_>>(), [&Box::from("b")]);
         assert_eq!(counts.sum(|_| true).len(), 1, "also when it is known again");
     }
 
     #[test]
-    fn a_sheet_is_text_that_prometheus_reads() {
-        let mut sheet = Sheet::default();
-        sheet.counter("b_total", "What was.", &[("of", &"x\"\\\n"), ("how", &"well")], 3);
-        sheet.gauge("a", "What is.", &[], 7);
-        sheet.counter("b_total", "What was.", &[("of", &"a"), ("how", &"well")], 4);
+    fn formats_prometheus_text() {
+        let mut snapshot = MetricsSnapshot::default();
+        snapshot.counter("b_total", "What was.", &[("of", &"x\"\\\n"), ("how", &"well")], 3);
+        snapshot.gauge("a", "What is.", &[], 7);
+        snapshot.counter("b_total", "What was.", &[("of", &"a"), ("how", &"well")], 4);
         let text = "# HELP a What is.\n# TYPE a gauge\na 7\n\
             # HELP b_total What was.\n# TYPE b_total counter\n\
             b_total{of=\"a\",how=\"well\"} 4\nb_total{of=\"x\\\"\\\\\\n\",how=\"well\"} 3\n";
-        assert_eq!(sheet.to_string(), text);
-        let sent: Sheet = serde_json::from_value(serde_json::to_value(&sheet).expect("JSON")).expect("the same");
-        assert_eq!(sent.to_string(), text);
+        assert_eq!(snapshot.to_string(), text);
+        let decoded: MetricsSnapshot = serde_json::from_value(serde_json::to_value(&snapshot).expect("JSON")).expect("the same");
+        assert_eq!(decoded.to_string(), text);
     }
 
     #[test]
-    fn the_numbers_of_two_instances_are_one_text_that_prometheus_reads() {
-        let mut all = Sheet::default();
+    fn merges_instances_with_label() {
+        let mut totals = MetricsSnapshot::default();
         for (name, value) in [("a", 1), ("b", 2)] {
-            let mut one = Sheet::default();
-            one.counter("calls_total", "What was.", &[("of", &"x")], value);
-            one.gauge("up", "What is.", &[], value);
-            all.join(one, Some(("supervisor", name)));
+            let mut instance = MetricsSnapshot::default();
+            instance.counter("calls_total", "What was.", &[("of", &"x")], value);
+            instance.gauge("up", "What is.", &[], value);
+            totals.merge(instance, Some(("supervisor", name)));
         }
         let text = "# HELP calls_total What was.\n# TYPE calls_total counter\n\
             calls_total{of=\"x\",supervisor=\"a\"} 1\ncalls_total{of=\"x\",supervisor=\"b\"} 2\n\
             # HELP up What is.\n# TYPE up gauge\nup{supervisor=\"a\"} 1\nup{supervisor=\"b\"} 2\n";
-        assert_eq!(all.to_string(), text);
+        assert_eq!(totals.to_string(), text);
     }
 }

@@ -7,16 +7,16 @@ use std::time::SystemTime;
 use arc_swap::ArcSwapOption;
 use tokio::task::JoinSet;
 
-use crate::file_watch::{Changes, Versions};
-use crate::metrics::Sheet;
+use crate::file_watch::{FileWatcher, FileVersions};
+use crate::metrics::MetricsSnapshot;
 
 /// Something that a daemon has for as long as it runs.
-pub trait Part: Send + Sync + 'static {
+pub trait Component: Send + Sync + 'static {
     /// What it is called in messages: `audit`, `certificate web`.
     fn name(&self) -> String;
 
     /// Whether the daemon is ready only without a [`Part::problem`] of this part.
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         false
     }
 
@@ -31,10 +31,10 @@ pub trait Part: Send + Sync + 'static {
     }
 
     /// Writes its metrics into the sheet.
-    fn measure(&self, _sheet: &mut Sheet) {}
+    fn collect_metrics(&self, _snapshot: &mut MetricsSnapshot) {}
 
     /// The files that it is made from, as they are now.
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         Vec::new()
     }
 
@@ -49,72 +49,72 @@ pub trait Part: Send + Sync + 'static {
 
 /// All parts of a daemon.
 #[derive(Default)]
-pub struct Parts(Vec<Kept>);
+pub struct ComponentRegistry(Vec<Entry>);
 
-struct Kept {
-    part: Arc<dyn Part>,
+struct Entry {
+    component: Arc<dyn Component>,
     /// Why its files, as they are now, are not in force.
-    refused: ArcSwapOption<String>,
+    reload_error: ArcSwapOption<String>,
 }
 
-impl Parts {
+impl ComponentRegistry {
     /// Takes the parts in the order in which an operator reads of them.
     #[must_use]
-    pub fn new(parts: Vec<Arc<dyn Part>>) -> Arc<Self> {
-        let keep = |part| Kept { part, refused: ArcSwapOption::empty() };
-        Arc::new(Self(parts.into_iter().map(keep).collect()))
+    pub fn new(components: Vec<Arc<dyn Component>>) -> Arc<Self> {
+        let to_entry = |component| Entry { component, reload_error: ArcSwapOption::empty() };
+        Arc::new(Self(components.into_iter().map(to_entry).collect()))
     }
 
     /// Each part that is needed, and what keeps it from working.
-    pub fn needed(&self) -> impl Iterator<Item = (String, Option<String>)> {
-        self.0.iter().filter(|kept| kept.part.is_needed()).map(|kept| (kept.part.name(), kept.part.problem()))
+    pub fn required(&self) -> impl Iterator<Item = (String, Option<String>)> {
+        self.0.iter().filter(|entry| entry.component.is_required()).map(|entry| (entry.component.name(), entry.component.problem()))
     }
 
     /// What an operator should know now.
     #[must_use]
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
-        let of_one = |kept: &Kept| {
-            let refused = kept.refused.load();
-            let refused = refused.as_deref().map(|problem| format!("{}: {problem}", kept.part.name()));
-            refused.into_iter().chain(kept.part.warnings(now)).collect::<Vec<_>>()
+        let entry_warnings = |entry: &Entry| {
+            let reload_error = entry.reload_error.load();
+            let reload_error = reload_error.as_deref().map(|error| format!("{}: {error}", entry.component.name()));
+            reload_error.into_iter().chain(entry.component.warnings(now)).collect::<Vec<_>>()
         };
-        self.0.iter().flat_map(of_one).collect()
+        self.0.iter().flat_map(entry_warnings).collect()
     }
 
     /// The numbers of all parts.
     #[must_use]
-    pub fn measure(&self) -> Sheet {
-        let mut sheet = Sheet::default();
-        self.0.iter().for_each(|kept| kept.part.measure(&mut sheet));
-        sheet
+    pub fn collect_metrics(&self) -> MetricsSnapshot {
+        let mut snapshot = MetricsSnapshot::default();
+        self.0.iter().for_each(|entry| entry.component.collect_metrics(&mut snapshot));
+        snapshot
     }
 
     /// Follows the files of all parts, for ever.
-    pub async fn follow(self: Arc<Self>) {
-        let mut all = JoinSet::new();
-        for at in 0..self.0.len() {
-            let parts = Arc::clone(&self);
-            all.spawn(async move { parts.0[at].follow().await });
+    pub async fn watch(self: Arc<Self>) {
+        let mut tasks = JoinSet::new();
+        for index in 0..self.0.len() {
+            let components = Arc::clone(&self);
+            tasks.spawn(async move { components.0[index].watch().await });
         }
-        all.join_all().await;
+        tasks.join_all().await;
     }
 }
 
-impl Kept {
-    async fn follow(&self) -> std::convert::Infallible {
-        let (mut changes, part) = (Changes::default(), &self.part);
+impl Entry {
+    async fn watch(&self) -> std::convert::Infallible {
+        let (mut watcher, component) = (FileWatcher::default(), &self.component);
         loop {
-            changes.next(|| part.files()).await;
-            let refused = part.reload().err().map(Arc::new);
-            if refused.is_some() {
-                changes.try_again();
+            watcher.next(|| component.watched_files()).await;
+            let reload_error = component.reload().err().map(Arc::new);
+            if reload_error.is_some() {
+                watcher.schedule_retry();
             }
-            match (self.refused.swap(refused.clone()), refused) {
+            match (self.reload_error.swap(reload_error.clone()), reload_error) {
                 // The files are tried again and again, but the same problem is told once.
-                (before, Some(problem)) if before.as_ref() != Some(&problem) => {
-                    tracing::error!("{}: {problem}", part.name());
+                (previous, Some(error)) if previous.as_ref() != Some(&error) => {
+                    tracing::error!("{}: {error}", component.name());
                 }
-                (Some(_), None) => tracing::info!("{}: its files can be used again", part.name()),
+                (Some(_), None) => tracing::info!("{}: its files can be used again", component.name()),
                 _ => {}
             }
         }
@@ -129,14 +129,14 @@ mod tests {
     use super::*;
     use crate::file_watch::versions;
 
-    struct Word(PathBuf);
+    struct WordFile(PathBuf);
 
-    impl Part for Word {
+    impl Component for WordFile {
         fn name(&self) -> String {
             "word".to_owned()
         }
 
-        fn files(&self) -> Versions {
+        fn watched_files(&self) -> FileVersions {
             versions([self.0.clone()])
         }
 
@@ -147,22 +147,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_whose_files_cannot_be_used_is_named_until_they_can() {
+    async fn warns_until_reload_succeeds() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("word");
         std::fs::write(&path, "bad").expect("written");
-        let parts = Parts::new(vec![Arc::new(Word(path.clone()))]);
-        let following = tokio::spawn(Arc::clone(&parts).follow());
-        let until = async |told: &[&str]| {
-            while parts.warnings(SystemTime::now()) != told {
+        let components = ComponentRegistry::new(vec![Arc::new(WordFile(path.clone()))]);
+        let watch_task = tokio::spawn(Arc::clone(&components).watch());
+        let wait_for_warnings = async |expected: &[&str]| {
+            while components.warnings(SystemTime::now()) != expected {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let limit = Duration::from_secs(60);
-        let refused = ["word: \"bad\" is refused, the old word stays"];
-        tokio::time::timeout(limit, until(&refused)).await.expect("it is told");
+        let reload_error = ["word: \"bad\" is refused, the old word stays"];
+        tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.expect("it is told");
         std::fs::write(&path, "good").expect("written");
-        tokio::time::timeout(limit, until(&[])).await.expect("it is taken back");
-        following.abort();
+        tokio::time::timeout(limit, wait_for_warnings(&[])).await.expect("it is taken back");
+        watch_task.abort();
     }
 }

@@ -15,10 +15,10 @@ use crate::unix::UnixStream;
 /// Those of connect(2), and [`io::ErrorKind::PermissionDenied`] when somebody else serves it.
 pub async fn connect(socket: &Path, uid: u32, remedy: &str) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(socket).await?;
-    let server = stream.peer_cred()?.uid();
-    if server != uid && server != 0 {
-        let text = format!("{} is served by uid {server}, not by {uid}; {remedy}", socket.display());
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+    let server_uid = stream.peer_cred()?.uid();
+    if server_uid != uid && server_uid != 0 {
+        let message = format!("{} is served by uid {server_uid}, not by {uid}; {remedy}", socket.display());
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     Ok(stream)
 }

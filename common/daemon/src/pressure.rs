@@ -9,62 +9,62 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use crate::part::Part;
+use crate::part::Component;
 
 /// First rest of a loop that cannot accept.
-const FIRST_REST: Duration = Duration::from_millis(5);
+const INITIAL_DELAY: Duration = Duration::from_millis(5);
 /// Longest rest: also how long the end of the lack may go unseen.
-const LAST_REST: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// How many accept loops of the process cannot accept.
 #[derive(Debug, Clone, Default)]
-pub struct Pressure(Arc<AtomicUsize>);
+pub struct AcceptPressure(Arc<AtomicUsize>);
 
-impl Pressure {
+impl AcceptPressure {
     /// Whether all accept loops can accept.
     #[must_use]
-    pub fn is_none(&self) -> bool {
+    pub fn is_clear(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
     /// The state of one more accept loop.
     #[must_use]
     pub fn accept_loop(&self) -> AcceptBackoff {
-        AcceptBackoff { all: self.clone(), rest: None }
+        AcceptBackoff { pressure: self.clone(), delay: None }
     }
 }
 
-impl Part for Pressure {
+impl Component for AcceptPressure {
     fn name(&self) -> String {
         "accept".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
     fn problem(&self) -> Option<String> {
-        let problem = "connections cannot be accepted: no open files or no memory left; raise the limit of open files \
+        let message = "connections cannot be accepted: no open files or no memory left; raise the limit of open files \
                        (LimitNOFILE), or lower max_connections of the endpoints";
-        (!self.is_none()).then(|| problem.to_owned())
+        (!self.is_clear()).then(|| message.to_owned())
     }
 }
 
 /// One accept loop that may be in trouble. Dropping it ends its trouble.
 #[derive(Debug)]
 pub struct AcceptBackoff {
-    all: Pressure,
-    rest: Option<Duration>,
+    pressure: AcceptPressure,
+    delay: Option<Duration>,
 }
 
 impl AcceptBackoff {
     /// The next connection that `accept` gives; rests while the process lacks what it needs to accept.
-    pub async fn next<T, A: Future<Output = io::Result<T>>>(&mut self, what: &str, accept: impl Fn() -> A) -> T {
+    pub async fn next<T, A: Future<Output = io::Result<T>>>(&mut self, listener: &str, accept: impl Fn() -> A) -> T {
         loop {
-            let accepted = if self.rest.is_some() {
+            let accepted = if self.delay.is_some() {
                 // Accepting works again if it would wait for a connection, even if none comes.
                 let Some(accepted) = unconstrained(accept()).now_or_never() else {
-                    self.end();
+                    self.on_success();
                     continue;
                 };
                 accepted
@@ -73,36 +73,36 @@ impl AcceptBackoff {
             };
             match accepted {
                 Ok(accepted) => {
-                    self.end();
+                    self.on_success();
                     return accepted;
                 }
-                Err(error) if is_about_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    let rest = self.begin(&error, what);
-                    tokio::time::sleep(rest).await;
+                    let delay = self.on_failure(&error, listener);
+                    tokio::time::sleep(delay).await;
                 }
             }
         }
     }
 
     /// Notes a failed accept and says how long to rest. Logged when it begins, not each time.
-    fn begin(&mut self, error: &io::Error, what: &str) -> Duration {
-        let rest = match self.rest {
-            Some(rest) => (rest * 2).min(LAST_REST),
+    fn on_failure(&mut self, error: &io::Error, listener: &str) -> Duration {
+        let delay = match self.delay {
+            Some(delay) => (delay * 2).min(MAX_DELAY),
             None => {
-                tracing::warn!(%error, what, "connections cannot be accepted; resting");
-                self.all.0.fetch_add(1, Ordering::Relaxed);
-                FIRST_REST
+                tracing::warn!(%error, listener, "connections cannot be accepted; resting");
+                self.pressure.0.fetch_add(1, Ordering::Relaxed);
+                INITIAL_DELAY
             }
         };
-        self.rest = Some(rest);
-        rest
+        self.delay = Some(delay);
+        delay
     }
 
     /// Notes that accepting works.
-    fn end(&mut self) {
-        if self.rest.take().is_some() {
-            self.all.0.fetch_sub(1, Ordering::Relaxed);
+    fn on_success(&mut self) {
+        if self.delay.take().is_some() {
+            self.pressure.0.fetch_sub(1, Ordering::Relaxed);
             tracing::warn!("connections are accepted again");
         }
     }
@@ -110,17 +110,17 @@ impl AcceptBackoff {
 
 impl Drop for AcceptBackoff {
     fn drop(&mut self) {
-        if self.rest.take().is_some() {
-            self.all.0.fetch_sub(1, Ordering::Relaxed);
+        if self.delay.take().is_some() {
+            self.pressure.0.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
 /// Whether a failed accept is about one connection alone, so that the next one may work.
-fn is_about_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use nix::libc;
     // accept(2) also returns errors that the network already has for the new connection.
-    let of_the_network = [
+    let network_errors = [
         libc::ENETDOWN,
         libc::EPROTO,
         libc::ENOPROTOOPT,
@@ -131,44 +131,44 @@ fn is_about_one_connection(error: &io::Error) -> bool {
         libc::ENETUNREACH,
     ];
     let kinds = [io::ErrorKind::ConnectionAborted, io::ErrorKind::ConnectionReset, io::ErrorKind::Interrupted];
-    kinds.contains(&error.kind()) || error.raw_os_error().is_some_and(|code| of_the_network.contains(&code))
+    kinds.contains(&error.kind()) || error.raw_os_error().is_some_and(|code| network_errors.contains(&code))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn full() -> io::Error {
+    fn emfile() -> io::Error {
         io::Error::from_raw_os_error(nix::libc::EMFILE)
     }
 
     #[test]
-    fn rests_grow_from_5_ms_to_1_s_and_start_anew_after_a_success() {
-        let pressure = Pressure::default();
-        let mut trouble = pressure.accept_loop();
-        let rests: Vec<_> = (0..10).map(|_| trouble.begin(&full(), "a port").as_millis()).collect();
-        assert_eq!(rests, [5, 10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
-        trouble.end();
-        assert_eq!(trouble.begin(&full(), "a port"), FIRST_REST);
+    fn doubles_delay_and_resets_on_success() {
+        let pressure = AcceptPressure::default();
+        let mut backoff = pressure.accept_loop();
+        let delays: Vec<_> = (0..10).map(|_| backoff.on_failure(&emfile(), "a port").as_millis()).collect();
+        assert_eq!(delays, [5, 10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
+        backoff.on_success();
+        assert_eq!(backoff.on_failure(&emfile(), "a port"), INITIAL_DELAY);
     }
 
     #[test]
-    fn the_process_is_under_pressure_while_any_loop_is() {
-        let pressure = Pressure::default();
-        let (mut one, mut two) = (pressure.accept_loop(), pressure.accept_loop());
-        let _ = (one.begin(&full(), "a port"), one.begin(&full(), "a port"), two.begin(&full(), "a guest"));
-        one.end();
-        assert!(!pressure.is_none());
-        drop(two);
-        assert!(pressure.is_none(), "a loop that ends has no trouble any more");
+    fn reports_pressure_from_any_loop() {
+        let pressure = AcceptPressure::default();
+        let (mut first, mut second) = (pressure.accept_loop(), pressure.accept_loop());
+        let _ = (first.on_failure(&emfile(), "a port"), first.on_failure(&emfile(), "a port"), second.on_failure(&emfile(), "a guest"));
+        first.on_success();
+        assert!(!pressure.is_clear());
+        drop(second);
+        assert!(pressure.is_clear(), "a loop that ends has no trouble any more");
     }
 
     #[test]
-    fn a_lack_is_no_matter_of_one_connection() {
+    fn classifies_accept_errors() {
         for code in [nix::libc::EMFILE, nix::libc::ENFILE, nix::libc::ENOMEM, nix::libc::ENOBUFS] {
-            assert!(!is_about_one_connection(&io::Error::from_raw_os_error(code)));
+            assert!(!is_connection_error(&io::Error::from_raw_os_error(code)));
         }
-        assert!(is_about_one_connection(&io::ErrorKind::ConnectionAborted.into()));
-        assert!(is_about_one_connection(&io::Error::from_raw_os_error(nix::libc::EPROTO)));
+        assert!(is_connection_error(&io::ErrorKind::ConnectionAborted.into()));
+        assert!(is_connection_error(&io::Error::from_raw_os_error(nix::libc::EPROTO)));
     }
 }

@@ -39,7 +39,7 @@ pub enum PrivilegeError {
     },
     /// The kernel says that a capability is still there.
     #[error("capabilities {0:?} could not be given up")]
-    StillThere(CapabilitySet),
+    CapabilitiesRemain(CapabilitySet),
 }
 
 /// Allows as many open files as the hard limit does; returns that number. Each connection takes two descriptors.
@@ -89,16 +89,16 @@ fn keep_only(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), Priv
         become_user(uid, gid)?;
     }
     clear_ambient_capability_set().map_err(step("clearing the ambient capabilities"))?;
-    let kept = before.permitted & keep;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    let retained = before.permitted & keep;
+    let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets).map_err(step("dropping capabilities"))?;
     set_no_new_privs(true).map_err(step("setting no_new_privs"))?;
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(step("making memory private"))?;
     // Said twice, because this one can be read in /proc/<pid>/limits.
     setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(step("forbidding core files"))?;
     let after = capabilities(None).map_err(step("reading capabilities"))?;
-    let left = (after.permitted | after.effective | after.inheritable) - keep;
-    if left.is_empty() { Ok(()) } else { Err(PrivilegeError::StillThere(left)) }
+    let remaining = (after.permitted | after.effective | after.inheritable) - keep;
+    if remaining.is_empty() { Ok(()) } else { Err(PrivilegeError::CapabilitiesRemain(remaining)) }
 }
 
 fn shrink_bounding_set(keep: CapabilitySet) -> Result<(), PrivilegeError> {
@@ -139,14 +139,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_limit_is_the_hard_one_afterwards() {
+    fn raises_file_limit_to_hard_limit() {
         let raised = raise_file_limit().expect("the soft limit may always rise to the hard one");
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("readable");
         assert_eq!((soft, hard), (raised, raised));
     }
 
     #[test]
-    fn running_threads_are_refused_because_they_would_keep_their_capabilities() {
+    fn fails_if_threads_are_running() {
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || stopped.recv());
         assert!(matches!(drop(CapabilitySet::empty(), None), Err(PrivilegeError::Threads(2..))));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn one_capability_is_left_and_none_can_come_back() {
+    fn keeps_only_requested_capability() {
         // Capabilities and no_new_privs belong to the thread; memory privacy to the process, which is harmless here.
         std::thread::spawn(|| {
             keep_only(CapabilitySet::NET_BIND_SERVICE, None).expect("giving up is always allowed");

@@ -15,32 +15,32 @@ pub fn log_to_stderr() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         .with_env_filter(filter)
         .with_writer(io::stderr)
         // A file or a collector has no use for colours.
-        .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty()))
+        .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
         // If a line cannot be written, the library would report that on the same stream, and panic if that fails too.
         .log_internal_errors(false)
         .try_init()
 }
 
 /// The signals that end the process, watched.
-pub struct Ending {
+pub struct ShutdownSignal {
     signals: [Signal; 3],
     /// A signal that is watched does not end the process: a file that may not grow is a write error, as a full disk is.
-    _file_too_large: Signal,
+    _sigxfsz: Signal,
 }
 
-impl Ending {
+impl ShutdownSignal {
     /// Watches from now on. SIGHUP changes nothing: all files are followed anyway.
     ///
     /// # Errors
     /// Those of sigaction(2).
-    pub fn watch() -> io::Result<Self> {
+    pub fn install() -> io::Result<Self> {
         tokio::spawn(ignore_hangups(signal(SignalKind::hangup())?));
         // The default of SIGQUIT is a dump of memory, which holds keys.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()];
         let [interrupt, terminate, quit] = kinds.map(signal);
         Ok(Self {
             signals: [interrupt?, terminate?, quit?],
-            _file_too_large: signal(SignalKind::from_raw(nix::libc::SIGXFSZ))?,
+            _sigxfsz: signal(SignalKind::from_raw(nix::libc::SIGXFSZ))?,
         })
     }
 

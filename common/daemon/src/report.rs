@@ -5,13 +5,13 @@ use std::fmt;
 use serde::Serialize;
 
 /// Most problems kept; a file with more is not worth reading on.
-const MAX_PROBLEMS: usize = 200;
+const MAX_DIAGNOSTICS: usize = 200;
 /// Longest text of a problem, in bytes: names out of a file are in it, and a file may have a name of megabytes.
-const MAX_TEXT: usize = 2_000;
+const MAX_TEXT_LEN: usize = 2_000;
 
 /// One mistake.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Problem {
+pub struct Diagnostic {
     /// The file.
     pub file: String,
     /// Line, from 1; 0 when it is about the whole file.
@@ -26,7 +26,7 @@ pub struct Problem {
     pub remedy: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:", self.file)?;
         if self.line > 0 {
@@ -42,20 +42,20 @@ impl fmt::Display for Problem {
 
 /// What is wrong with a value. Whoever reads the file knows the place.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{problem}: {remedy}")]
-pub struct Mistake {
+#[error("{message}: {remedy}")]
+pub struct InvalidFieldError {
     /// The key of the value.
     pub key: &'static str,
     /// What is wrong.
-    pub problem: String,
+    pub message: String,
     /// What to do.
     pub remedy: String,
 }
 
-impl Mistake {
+impl InvalidFieldError {
     /// A value of `key` that cannot be used, and what to do.
-    pub fn new(key: &'static str, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { key, problem: problem.into(), remedy: remedy.into() }
+    pub fn new(key: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { key, message: message.into(), remedy: remedy.into() }
     }
 }
 
@@ -63,7 +63,7 @@ impl Mistake {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, thiserror::Error)]
 pub struct Report {
     /// The mistakes.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Diagnostic>,
 }
 
 impl Report {
@@ -76,24 +76,24 @@ impl Report {
     }
 
     /// Adds a mistake.
-    pub fn push(&mut self, mut problem: Problem) {
-        if self.problems.len() < MAX_PROBLEMS {
-            shorten(&mut problem.message);
-            shorten(&mut problem.remedy);
-            self.problems.push(problem);
+    pub fn push(&mut self, mut diagnostic: Diagnostic) {
+        if self.problems.len() < MAX_DIAGNOSTICS {
+            truncate(&mut diagnostic.message);
+            truncate(&mut diagnostic.remedy);
+            self.problems.push(diagnostic);
         }
     }
 
     /// Whether further mistakes would be dropped: looking for them is not worth the time.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.problems.len() >= MAX_PROBLEMS
+        self.problems.len() >= MAX_DIAGNOSTICS
     }
 
     /// Adds all mistakes of another report.
     pub fn append(&mut self, other: Self) {
-        for problem in other.problems {
-            self.push(problem);
+        for diagnostic in other.problems {
+            self.push(diagnostic);
         }
     }
 
@@ -110,9 +110,9 @@ impl Report {
     }
 }
 
-fn shorten(text: &mut String) {
-    if text.len() > MAX_TEXT {
-        let end = (0..=MAX_TEXT).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+fn truncate(text: &mut String) {
+    if text.len() > MAX_TEXT_LEN {
+        let end = (0..=MAX_TEXT_LEN).rev().find(|index| text.is_char_boundary(*index)).unwrap_or(0);
         text.truncate(end);
         text.push_str("...");
     }
@@ -122,11 +122,11 @@ fn shorten(text: &mut String) {
 ///
 /// # Errors
 /// When they are not UTF-8: where the first wrong byte is.
-pub fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
-    let wrong = |error: std::str::Utf8Error| {
+pub fn decode_utf8<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
+    let to_report = |error: std::str::Utf8Error| {
         let before = &bytes[..error.valid_up_to()];
-        let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let problem = Problem {
+        let line_start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+        let diagnostic = Diagnostic {
             file: file.to_owned(),
             line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
             column: 1 + String::from_utf8_lossy(&before[line_start..]).chars().count(),
@@ -134,18 +134,18 @@ pub fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
             message: "this byte is not UTF-8".to_owned(),
             remedy: "save the file as UTF-8".to_owned(),
         };
-        Report { problems: vec![problem] }
+        Report { problems: vec![diagnostic] }
     };
-    std::str::from_utf8(bytes).map_err(wrong)
+    std::str::from_utf8(bytes).map_err(to_report)
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, problem) in self.problems.iter().enumerate() {
+        for (index, diagnostic) in self.problems.iter().enumerate() {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            write!(f, "{problem}")?;
+            write!(f, "{diagnostic}")?;
         }
         Ok(())
     }
@@ -156,9 +156,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_byte_that_is_not_utf8_has_a_place_and_a_remedy() {
-        let report = text("rules.yaml", b"rules:\n- \xc3\xa4\xff\n").expect_err("refused");
+    fn locates_invalid_utf8() {
+        let report = decode_utf8("rules.yaml", b"rules:\n- \xc3\xa4\xff\n").expect_err("refused");
         assert_eq!(report.to_string(), "rules.yaml:2:4: this byte is not UTF-8 (remedy: save the file as UTF-8)");
-        assert_eq!(text("rules.yaml", "ä\n".as_bytes()), Ok("ä\n"));
+        assert_eq!(decode_utf8("rules.yaml", "ä\n".as_bytes()), Ok("ä\n"));
     }
 }

@@ -6,7 +6,7 @@
 use std::future::Future;
 use std::io;
 
-use nova_alloc::wipe_blocks_of_this_thread;
+use nova_alloc::enable_wipe_on_free;
 use tokio::sync::oneshot;
 
 /// Runs `work` on a thread of this name, with a runtime of its own, until it ends or the returned future is dropped.
@@ -17,21 +17,21 @@ pub async fn run<F>(name: &str, work: impl FnOnce() -> F + Send + 'static) -> io
 where
     F: Future<Output = ()>,
 {
-    let (mut done, ended) = oneshot::channel::<io::Result<()>>();
+    let (mut result_tx, result_rx) = oneshot::channel::<io::Result<()>>();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        wipe_blocks_of_this_thread();
+        enable_wipe_on_free();
         let result = tokio::runtime::Builder::new_current_thread().enable_all().build().map(|runtime| {
             runtime.block_on(async {
                 tokio::select! {
                     () = work() => {}
-                    () = done.closed() => {}
+                    () = result_tx.closed() => {}
                 }
             });
         });
         // Nobody waits for it when the future was dropped.
-        let _dropped = done.send(result);
+        let _result = result_tx.send(result);
     })?;
-    ended.await.unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
+    result_rx.await.unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_ends_with_itself_or_with_who_waits_for_it() {
+    async fn ends_on_completion_panic_or_cancel() {
         run("short", || async {}).await.expect("it ran");
         let panicked = run("broken", || async { std::panic::resume_unwind(Box::new(())) }).await;
         assert!(panicked.is_err());

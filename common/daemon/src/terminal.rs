@@ -24,7 +24,7 @@ pub enum CliError {
 impl CliError {
     /// The exit code for it. clap uses the same number for a command line that is wrong.
     #[must_use]
-    pub fn code(&self) -> ExitCode {
+    pub fn exit_code(&self) -> ExitCode {
         match self {
             Self::BadInput(_) => ExitCode::from(2),
             Self::Failure(_) => ExitCode::FAILURE,
@@ -80,13 +80,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escape_sequences_do_not_reach_the_terminal() {
+    fn strips_escape_sequences() {
         let text = table(["a"], vec![["\x1b[31mred\x07\u{9b}".to_owned()]], "none");
         assert!(!text.chars().any(|char| char.is_control() && char != '\n'), "{text:?}");
     }
 
     #[test]
-    fn an_empty_table_is_a_sentence() {
+    fn prints_placeholder_for_empty_table() {
         assert_eq!(table(["a"], Vec::new(), "nothing here"), "nothing here\n");
     }
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use std::{env, io};
 
 /// Signs within the time after which the service manager ends the process.
-const SIGNS: u32 = 4;
+const PINGS_PER_TIMEOUT: u32 = 4;
 
 /// A service manager that waits for signs of life.
 pub struct Watchdog {
     socket: UnixDatagram,
     manager: SocketAddr,
-    pause: Duration,
+    interval: Duration,
 }
 
 impl Watchdog {
@@ -23,17 +23,17 @@ impl Watchdog {
     /// When these variables cannot be used.
     pub fn from_environment() -> io::Result<Option<Self>> {
         let (Ok(name), Ok(micros)) = (env::var("NOTIFY_SOCKET"), env::var("WATCHDOG_USEC")) else { return Ok(None) };
-        if env::var("WATCHDOG_PID").is_ok_and(|watched| watched.parse() != Ok(std::process::id())) {
+        if env::var("WATCHDOG_PID").is_ok_and(|pid| pid.parse() != Ok(std::process::id())) {
             return Ok(None);
         }
-        let pause = Duration::from_micros(micros.parse().map_err(io::Error::other)?) / SIGNS;
+        let interval = Duration::from_micros(micros.parse().map_err(io::Error::other)?) / PINGS_PER_TIMEOUT;
         let manager = match name.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name)?,
             None => SocketAddr::from_pathname(name)?,
         };
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
-        Ok(Some(Self { socket, manager, pause }))
+        Ok(Some(Self { socket, manager, interval }))
     }
 
     /// Gives one sign, and waits until the next is due.
@@ -41,6 +41,6 @@ impl Watchdog {
         if let Err(error) = self.socket.send_to_addr(b"WATCHDOG=1", &self.manager) {
             tracing::warn!(%error, "the service manager takes no sign of life, and may end this process; look at NOTIFY_SOCKET");
         }
-        tokio::time::sleep(self.pause).await;
+        tokio::time::sleep(self.interval).await;
     }
 }

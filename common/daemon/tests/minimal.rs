@@ -12,49 +12,49 @@ const CONFIG: &str = "[words]\nfile = \"words\"\n[audit]\nfile = \"log\"\n[admin
 
 fn minimal(args: &[&str]) -> Command {
     // Beside the folder of this test's own program.
-    let own = std::env::current_exe().expect("a path");
-    let program: PathBuf = own.parent().and_then(Path::parent).expect("a folder").join("examples/minimal");
+    let test_binary = std::env::current_exe().expect("a path");
+    let program: PathBuf = test_binary.parent().and_then(Path::parent).expect("a folder").join("examples/minimal");
     let mut command = Command::new(program);
     command.args(args);
     command
 }
 
-fn text(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&[output.stdout.as_slice(), &output.stderr].concat()).into_owned()
 }
 
 #[test]
-fn a_daemon_needs_little_of_its_own() {
+fn runs_minimal_example_end_to_end() {
     let dir = tempfile::tempdir().expect("a folder");
-    let at = |name: &str| dir.path().join(name).display().to_string();
-    let (config, socket) = (at("config.toml"), at("sock"));
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
+    let (config, socket) = (path_of("config.toml"), path_of("sock"));
     fs::write(&config, CONFIG.replace("words]", "wrods]").replace("\"log\"", "7")).expect("written");
     let checked = minimal(&["check", "--config", &config]).output().expect("it runs");
     assert_eq!(checked.status.code(), Some(2));
-    for mistake in ["did you mean words?", "words: is missing", "4:8: audit.file: 7 is not a text"] {
-        assert!(text(&checked).contains(mistake), "{mistake}: {}", text(&checked));
+    for diagnostic in ["did you mean words?", "words: is missing", "4:8: audit.file: 7 is not a text"] {
+        assert!(combined_output(&checked).contains(diagnostic), "{diagnostic}: {}", combined_output(&checked));
     }
     fs::write(&config, CONFIG).expect("written");
-    fs::write(at("words"), "hello\n").expect("written");
-    let mut running = minimal(&["run", "--config", &config]).spawn().expect("it runs");
-    let ask = |word: &str| minimal(&["ask", "--socket", &socket, word]).output().expect("it runs");
-    until("it answers", || ask("hello").status.success());
-    let refused = ask("goodbye");
-    assert!(text(&refused).contains("add it to the file of words"), "{}", text(&refused));
-    fs::write(at("words"), "goodbye\n").expect("written");
-    until("the file is followed", || ask("goodbye").status.success());
+    fs::write(path_of("words"), "hello\n").expect("written");
+    let mut daemon = minimal(&["run", "--config", &config]).spawn().expect("it runs");
+    let query = |word: &str| minimal(&["ask", "--socket", &socket, word]).output().expect("it runs");
+    wait_until("it answers", || query("hello").status.success());
+    let denied = query("goodbye");
+    assert!(combined_output(&denied).contains("add it to the file of words"), "{}", combined_output(&denied));
+    fs::write(path_of("words"), "goodbye\n").expect("written");
+    wait_until("the file is followed", || query("goodbye").status.success());
     let ready = minimal(&["ready", "--json", "--socket", &socket]).output().expect("it runs");
-    assert!(text(&ready).contains("\"ready\":true"), "{}", text(&ready));
-    kill(Pid::from_raw(running.id().try_into().expect("a pid")), Signal::SIGTERM).expect("it runs");
-    assert!(running.wait().expect("it ends").success());
-    let log = fs::read_to_string(at("log")).expect("a log");
+    assert!(combined_output(&ready).contains("\"ready\":true"), "{}", combined_output(&ready));
+    kill(Pid::from_raw(daemon.id().try_into().expect("a pid")), Signal::SIGTERM).expect("it runs");
+    assert!(daemon.wait().expect("it ends").success());
+    let log = fs::read_to_string(path_of("log")).expect("a log");
     assert!(log.contains("{\"allowed\":false,\"word\":\"goodbye\"}\n") && !Path::new(&socket).exists(), "{log}");
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+    while !condition() {
+        assert!(Instant::now() < deadline, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::{BootToken, ImageDigest, PodUid};
-use nova_proto::uds::{Request, SocketFile};
+use nova_proto::uds::{SocketRequest, SocketFile};
 use serde::{Deserialize, Serialize};
 
 use super::{HealthPlan, Limits, Workload};
@@ -16,9 +16,9 @@ use crate::host::Host;
 use crate::is_plain_name;
 
 /// How long open connections may finish when nobody says it.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long they may, in milliseconds.
-pub const DRAIN_TIMEOUT_MS: RangeInclusive<u64> = 0..=3_600_000;
+pub const DRAIN_TIMEOUT_RANGE_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// Most credentials of one pod.
 pub const MAX_CREDENTIALS: usize = 64;
 /// Most dependencies of one pod: as many as there are addresses for them.
@@ -59,7 +59,7 @@ pub struct Endpoint<G = Guest> {
     /// The image that its app is of: which profile of system calls is for it.
     pub image: Option<ImageDigest>,
     /// The socket that the pod asked for, if it did. For people: where calls go stands in guest and ports.
-    pub delivery: Option<Request>,
+    pub delivery: Option<SocketRequest>,
 }
 
 /// How a guest is reached, and how it shows that it is the one that was started.
@@ -158,19 +158,19 @@ impl Backend {
     /// # Errors
     /// When the id is never a guest's.
     pub fn vsock(cid: u32) -> Result<Self, String> {
-        let never = RESERVED_CIDS.contains(&cid);
-        if never { Err(format!("vsock_cid {cid} never belongs to a guest")) } else { Ok(Self::Vsock { cid }) }
+        let is_reserved = RESERVED_CIDS.contains(&cid);
+        if is_reserved { Err(format!("vsock_cid {cid} never belongs to a guest")) } else { Ok(Self::Vsock { cid }) }
     }
 }
 
 impl Dependency {
     /// Whether another dependency has its place in the guest already.
     #[must_use]
-    pub fn clash(&self, others: &[Self]) -> Option<Mistake> {
+    pub fn check_conflict(&self, others: &[Self]) -> Option<InvalidFieldError> {
         let ip = self.guest_ip?;
         let is_taken = others.iter().any(|other| (other.guest_ip, other.port) == (self.guest_ip, self.port));
-        let problem = || format!("{ip}:{} is used twice", self.port);
-        is_taken.then(|| Mistake::new("guest_ip", problem(), "give one of them another guest_ip"))
+        let message = || format!("{ip}:{} is used twice", self.port);
+        is_taken.then(|| InvalidFieldError::new("guest_ip", message(), "give one of them another guest_ip"))
     }
 }
 
@@ -178,7 +178,7 @@ impl Dependency {
 ///
 /// # Errors
 /// Why it is not one.
-pub fn pod_ip(text: &str) -> Result<IpAddr, String> {
+pub fn parse_pod_ip(text: &str) -> Result<IpAddr, String> {
     let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
     let is_usable = match ip {
         IpAddr::V4(ip) => {
@@ -190,25 +190,25 @@ pub fn pod_ip(text: &str) -> Result<IpAddr, String> {
             !(ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some())
         }
     };
-    let wrong = || format!("{ip} is unspecified, link-local, multicast, broadcast or IPv4-mapped; no pod can own it");
-    if is_usable { Ok(ip) } else { Err(wrong()) }
+    let error = || format!("{ip} is unspecified, link-local, multicast, broadcast or IPv4-mapped; no pod can own it");
+    if is_usable { Ok(ip) } else { Err(error()) }
 }
 
 /// The second address of a pod: of the other family than its `first`.
 ///
 /// # Errors
 /// Why it is not one.
-pub fn other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, String> {
-    let ip = pod_ip(text)?;
-    let is_same = first.is_some_and(|first| first.is_ipv4() == ip.is_ipv4());
-    if is_same { Err(format!("{ip} is of the same family as workload_ip")) } else { Ok(ip) }
+pub fn parse_other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, String> {
+    let ip = parse_pod_ip(text)?;
+    let is_same_family = first.is_some_and(|first| first.is_ipv4() == ip.is_ipv4());
+    if is_same_family { Err(format!("{ip} is of the same family as workload_ip")) } else { Ok(ip) }
 }
 
 /// Where a guest may find a dependency.
 ///
 /// # Errors
 /// Why it cannot.
-pub fn dependency_ip(text: &str) -> Result<IpAddr, String> {
+pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, String> {
     let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;
     let range = IpNet::new_assert([127, 0, 1, 0].into(), 24);
     if range.contains(&ip) { Ok(ip) } else { Err(format!("{ip} is not in {range}")) }
@@ -218,18 +218,18 @@ pub fn dependency_ip(text: &str) -> Result<IpAddr, String> {
 ///
 /// # Errors
 /// What a name may have.
-pub fn credential_name(text: &str) -> Result<String, String> {
-    let shown: String = text.chars().take(64).collect();
-    let wrong = || format!("{shown:?} is no name of a credential: 1 to 63 of a-z, 0-9 and '-'");
-    if is_plain_name(text) { Ok(text.to_owned()) } else { Err(wrong()) }
+pub fn parse_credential_name(text: &str) -> Result<String, String> {
+    let truncated: String = text.chars().take(64).collect();
+    let error = || format!("{truncated:?} is no name of a credential: 1 to 63 of a-z, 0-9 and '-'");
+    if is_plain_name(text) { Ok(text.to_owned()) } else { Err(error()) }
 }
 
 /// What a guest is given at boot: 16 bytes, and not zeros, which anybody would guess.
 ///
 /// # Errors
 /// What it must have.
-pub fn boot_token(bytes: &[u8]) -> Result<BootToken, String> {
-    let wrong = |_| format!("the boot token has {} bytes and must have 16", bytes.len());
-    let token = <[u8; 16]>::try_from(bytes).map_err(wrong)?;
+pub fn parse_boot_token(bytes: &[u8]) -> Result<BootToken, String> {
+    let error = |_| format!("the boot token has {} bytes and must have 16", bytes.len());
+    let token = <[u8; 16]>::try_from(bytes).map_err(error)?;
     if token == [0; 16] { Err("the boot token is all zero".to_owned()) } else { Ok(BootToken(token)) }
 }

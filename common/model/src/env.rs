@@ -6,18 +6,18 @@
 
 use std::collections::BTreeSet;
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 
 /// How the placeholder of a credential starts; its name follows.
 pub const PLACEHOLDER: &str = "nova_credential_";
 
 /// What tokens of well-known services start with, of at least [`TOKEN_LENGTH`] characters in all.
-const TOKENS: [&str; 12] =
+const TOKEN_PREFIXES: [&str; 12] =
     ["ghp_", "gho_", "ghs_", "ghu_", "github_pat_", "glpat-", "hvs.", "npm_", "rk_live_", "sk_live_", "xoxb-", "xoxp-"];
 /// Shorter ones are words that happen to start so.
-const TOKEN_LENGTH: usize = 20;
+const MIN_TOKEN_LENGTH: usize = 20;
 /// What a name ends with whose value is a secret.
-const SECRET_NAMES: [&str; 12] = [
+const SECRET_NAME_SUFFIXES: [&str; 12] = [
     "PASSWORD",
     "PASSWD",
     "PASSPHRASE",
@@ -32,36 +32,36 @@ const SECRET_NAMES: [&str; 12] = [
     "SIGNING_KEY",
 ];
 /// How values start that say where a secret is.
-const REFERENCES: [&str; 6] = ["/", "./", "$", "arn:", "vault:", "file:"];
+const REFERENCE_PREFIXES: [&str; 6] = ["/", "./", "$", "arn:", "vault:", "file:"];
 /// Values of switches such as `ALLOW_EMPTY_PASSWORD`.
-const SWITCHES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0", "1"];
+const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0", "1"];
 
 /// What is wrong with a variable, never with its value in the words. `credentials` are those that the pod may use, if they are known.
-pub(super) fn secret_in_variable(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<Mistake> {
-    let shown: String = name.chars().take(64).collect();
-    if let Some(named) = named_credential(value) {
-        let is_listed = credentials.is_none_or(|credentials| credentials.contains(named));
-        let problem = || format!("variable {shown} stands for credential {named:?}, which the pod may not use");
-        return (!is_listed).then(|| Mistake::new("env", problem(), "write its name under credentials as well"));
+pub(super) fn check_variable(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<InvalidFieldError> {
+    let display_name: String = name.chars().take(64).collect();
+    if let Some(credential) = placeholder_credential(value) {
+        let is_listed = credentials.is_none_or(|credentials| credentials.contains(credential));
+        let message = || format!("variable {display_name} stands for credential {credential:?}, which the pod may not use");
+        return (!is_listed).then(|| InvalidFieldError::new("env", message(), "write its name under credentials as well"));
     }
-    let kind = secret_form(value).or_else(|| secret_name(name, value, credentials))?;
-    let problem = format!("variable {shown} holds {kind}");
+    let kind = classify_by_value(value).or_else(|| classify_by_name(name, value, credentials))?;
+    let message = format!("variable {display_name} holds {kind}");
     let remedy = format!(
-        "put the value into the credential store, its name under credentials, and write {shown}: {PLACEHOLDER}<name>; if it is no secret, \
+        "put the value into the credential store, its name under credentials, and write {display_name}: {PLACEHOLDER}<name>; if it is no secret, \
          name the variable for what it is"
     );
-    Some(Mistake::new("env", problem, remedy))
+    Some(InvalidFieldError::new("env", message, remedy))
 }
 
 /// The credential of the first placeholder.
-fn named_credential(value: &str) -> Option<&str> {
+fn placeholder_credential(value: &str) -> Option<&str> {
     let (_, rest) = value.split_once(PLACEHOLDER)?;
-    let is_letter = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
-    rest.split(|letter| !is_letter(letter)).next()
+    let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    rest.split(|c| !is_name_char(c)).next()
 }
 
 /// What a value is that can be nothing but a secret.
-fn secret_form(value: &str) -> Option<&'static str> {
+fn classify_by_value(value: &str) -> Option<&'static str> {
     if value.contains("-----BEGIN ") && value.contains("PRIVATE KEY-----") {
         return Some("a private key");
     }
@@ -69,8 +69,8 @@ fn secret_form(value: &str) -> Option<&'static str> {
         return Some("a URL with a password");
     }
     let value = value.trim();
-    let is_token = |start: &&str| value.starts_with(*start) && value.len() >= TOKEN_LENGTH && !value.contains(' ');
-    TOKENS.iter().any(is_token).then_some("a token of a well-known service")
+    let is_token = |prefix: &&str| value.starts_with(*prefix) && value.len() >= MIN_TOKEN_LENGTH && !value.contains(' ');
+    TOKEN_PREFIXES.iter().any(is_token).then_some("a token of a well-known service")
 }
 
 /// `scheme://user:password@host`
@@ -82,19 +82,19 @@ fn has_password(value: &str) -> bool {
 }
 
 /// What a variable is said to hold, by its name.
-fn secret_name(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<&'static str> {
-    let is_elsewhere = REFERENCES.iter().any(|start| value.starts_with(*start)) || value.contains("://");
-    if value.is_empty() || is_elsewhere || SWITCHES.contains(&value.to_ascii_lowercase().as_str()) {
+fn classify_by_name(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) -> Option<&'static str> {
+    let is_reference = REFERENCE_PREFIXES.iter().any(|prefix| value.starts_with(*prefix)) || value.contains("://");
+    if value.is_empty() || is_reference || BOOLEAN_VALUES.contains(&value.to_ascii_lowercase().as_str()) {
         return None;
     }
-    let plain = name.to_ascii_lowercase().replace('_', "-");
-    if credentials.is_some_and(|credentials| credentials.contains(&plain)) {
+    let credential_name = name.to_ascii_lowercase().replace('_', "-");
+    if credentials.is_some_and(|credentials| credentials.contains(&credential_name)) {
         return Some("the value of a credential that the pod may use by its name");
     }
     let upper = name.to_ascii_uppercase().replace(['-', '.'], "_");
-    let end = SECRET_NAMES.iter().find(|end| upper.ends_with(**end))?;
+    let suffix = SECRET_NAME_SUFFIXES.iter().find(|suffix| upper.ends_with(**suffix))?;
     // MAX_TOKEN=4096 is a number of tokens; a password may well be a number.
-    let is_count = *end == "TOKEN" && value.bytes().all(|byte| byte.is_ascii_digit());
+    let is_count = *suffix == "TOKEN" && value.bytes().all(|byte| byte.is_ascii_digit());
     (!is_count).then_some("a secret, as its name says")
 }
 
@@ -102,12 +102,12 @@ fn secret_name(name: &str, value: &str, credentials: Option<&BTreeSet<String>>) 
 mod tests {
     use super::*;
 
-    fn mistake(name: &str, value: &str) -> Option<Mistake> {
-        secret_in_variable(name, value, Some(&BTreeSet::from(["stripe-live".to_owned()])))
+    fn check(name: &str, value: &str) -> Option<InvalidFieldError> {
+        check_variable(name, value, Some(&BTreeSet::from(["stripe-live".to_owned()])))
     }
 
     #[test]
-    fn a_secret_in_a_variable_is_refused_and_never_repeated() {
+    fn rejects_secret_without_echoing_it() {
         let key = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEE\n-----END EC PRIVATE KEY-----";
         for (name, value) in [
             ("DB_PASSWORD", "hunter2"),
@@ -119,15 +119,15 @@ mod tests {
             ("CI", "ghp_0123456789abcdef0123456789abcdef0123"),
             ("STRIPE_LIVE", "whatever"),
         ] {
-            let mistake = mistake(name, value).expect(name);
-            let text = mistake.to_string();
+            let diagnostic = check(name, value).expect(name);
+            let text = diagnostic.to_string();
             assert!(text.contains(name) && text.contains("nova_credential_<name>"), "{text}");
             assert!(!text.contains(value), "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_secret_passes_whatever_it_is_called() {
+    fn accepts_non_secret_values() {
         for (name, value) in [
             ("DB_PASSWORD_FILE", "/run/secrets/db"),
             ("DB_PASSWORD", "/run/secrets/db"),
@@ -145,14 +145,14 @@ mod tests {
             ("STRIPE_KEY", "nova_credential_stripe-live"),
             ("AUTHORIZATION", "Bearer nova_credential_stripe-live"),
         ] {
-            assert_eq!(mistake(name, value), None, "{name}={value}");
+            assert_eq!(check(name, value), None, "{name}={value}");
         }
     }
 
     #[test]
-    fn a_placeholder_of_a_credential_that_the_pod_may_not_use_is_a_mistake() {
-        let text = mistake("KEY", "nova_credential_other").expect("not listed").to_string();
+    fn rejects_unlisted_placeholder() {
+        let text = check("KEY", "nova_credential_other").expect("not listed").to_string();
         assert!(text.contains("\"other\"") && text.contains("credentials"), "{text}");
-        assert_eq!(secret_in_variable("KEY", "nova_credential_other", None), None, "nobody knows which it may use");
+        assert_eq!(check_variable("KEY", "nova_credential_other", None), None, "nobody knows which it may use");
     }
 }

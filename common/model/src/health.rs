@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 
 use super::settings::settings;
 use crate::protocol::Protocol;
@@ -36,11 +36,11 @@ impl HealthCheck {
     ///
     /// # Errors
     /// When both are asked for, or the path cannot be.
-    pub fn new(http_path: Option<&str>, grpc: bool) -> Result<Self, Mistake> {
+    pub fn new(http_path: Option<&str>, grpc: bool) -> Result<Self, InvalidFieldError> {
         match http_path {
-            Some(_) if grpc => Err(Mistake::new("health", "health has both http_path and grpc", "keep one")),
+            Some(_) if grpc => Err(InvalidFieldError::new("health", "health has both http_path and grpc", "keep one")),
             Some(path) if is_plain_path(path) => Ok(Self::Http(path.to_owned())),
-            Some(_) => Err(Mistake::new(
+            Some(_) => Err(InvalidFieldError::new(
                 "http_path",
                 "http_path is not a plain absolute path",
                 "write an absolute path of printable ASCII, without a query",
@@ -50,8 +50,8 @@ impl HealthCheck {
     }
 
     /// Why an app that speaks `protocol` could not answer.
-    pub(super) fn mistake(&self, protocol: Protocol) -> Option<Mistake> {
-        let (problem, remedy) = match (self, protocol) {
+    pub(super) fn check_protocol(&self, protocol: Protocol) -> Option<InvalidFieldError> {
+        let (message, remedy) = match (self, protocol) {
             (Self::Http(_), Protocol::Grpc) => {
                 ("http_path asks in HTTP/1.1, which an app of grpc does not speak", "write grpc: true")
             }
@@ -60,7 +60,7 @@ impl HealthCheck {
             }
             _ => return None,
         };
-        Some(Mistake::new("health", problem, remedy))
+        Some(InvalidFieldError::new("health", message, remedy))
     }
 }
 

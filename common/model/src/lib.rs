@@ -30,17 +30,17 @@ use std::collections::BTreeMap;
 use nova_proto::ids::{BootToken, SpiffeId};
 
 pub use self::endpoint::{
-    Backend, DRAIN_TIMEOUT, DRAIN_TIMEOUT_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS, MAX_DEPENDENCIES, State,
-    boot_token, credential_name, dependency_ip, other_pod_ip, pod_ip,
+    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS, MAX_DEPENDENCIES, State,
+    parse_boot_token, parse_credential_name, parse_dependency_ip, parse_other_pod_ip, parse_pod_ip,
 };
 pub use self::env::PLACEHOLDER;
 pub use self::health::{HealthCheck, HealthPlan};
 pub use self::limits::Limits;
-pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, certificate_name, socket_file};
+pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_socket_file};
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy};
 pub use self::read::labels as read_labels;
-pub use self::socket::SocketChoice;
-pub use self::workload::{Workload, spiffe_id, tenant_of, workload_id};
+pub use self::socket::SocketSelection;
+pub use self::workload::{Workload, spiffe_id, tenant_of, parse_workload_id};
 pub use crate::protocol::{Mode, Protocol};
 use nova_daemon::report::Report;
 
@@ -77,9 +77,9 @@ pub struct Placement {
     /// What the reference node agent starts.
     pub launch: Option<Launch>,
     /// Which socket on the node its app serves on, if it is a container.
-    pub socket: SocketChoice,
+    pub socket: SocketSelection,
     /// Where it stands in its file.
-    pub at: Position,
+    pub position: Position,
 }
 
 /// What the reference node agent starts for a placement.
@@ -102,14 +102,14 @@ pub struct Launch {
 /// # Errors
 /// Every mistake of the file with its place and remedy.
 pub fn parse(file: &str, text: &str) -> Result<Table, Report> {
-    parse_in(file, text, DEV_TRUST_DOMAIN)
+    parse_with_trust_domain(file, text, DEV_TRUST_DOMAIN)
 }
 
 /// As [`parse`], for a node whose own trust domain is known: it counts where the file names none.
 ///
 /// # Errors
 /// Every mistake of the file with its place and remedy.
-pub fn parse_in(file: &str, text: &str, trust_domain: &str) -> Result<Table, Report> {
+pub fn parse_with_trust_domain(file: &str, text: &str, trust_domain: &str) -> Result<Table, Report> {
     let (table, report) = parse_all(file, text, trust_domain);
     report.into_result().map(|()| table)
 }
@@ -130,26 +130,26 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
 fn read_root(reader: &mut Reader<'_>, root: &yaml::Node, table: &mut Table) {
     let Some(map) = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies"]) else { return };
     if let Some(node) = map.get("trust_domain") {
-        let sample = |text: &str| SpiffeId::new(format!("spiffe://{text}/x")).map(|id| id.trust_domain().to_owned());
-        if let Some(domain) = reader.parsed(node, "trust_domain", "write a name like prod.example", sample) {
+        let parse_domain = |text: &str| SpiffeId::new(format!("spiffe://{text}/x")).map(|id| id.trust_domain().to_owned());
+        if let Some(domain) = reader.parse_with(node, "trust_domain", "write a name like prod.example", parse_domain) {
             table.trust_domain = domain;
         }
     }
-    let Some(list) = reader.need(&map, "endpoints", "[]") else { return };
+    let Some(list) = reader.require(&map, "endpoints", "[]") else { return };
     for node in reader.list(list, "endpoints", MAX_ENDPOINTS) {
         reader.subject = String::new();
         table.endpoints.extend(read::placement(reader, node, &table.trust_domain));
     }
     reader.subject = String::new();
     let policies = read::socket_policies(reader, &map);
-    for row in &mut table.endpoints {
-        row.socket.policy = policies.of(&row.endpoint.workload.id);
+    for placement in &mut table.endpoints {
+        placement.socket.policy = policies.select(&placement.endpoint.workload.id);
     }
 }
 
 /// Whether this is a plain name: of a credential, its owner, an external CA or a proxy.
 #[must_use]
 pub fn is_plain_name(text: &str) -> bool {
-    let good = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=63).contains(&text.len()) && text.bytes().all(good)
+    let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=63).contains(&text.len()) && text.bytes().all(is_valid_byte)
 }

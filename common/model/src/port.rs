@@ -1,6 +1,6 @@
 //! An exposed port.
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::PortName;
 
 use super::{HealthCheck, TrustedProxy};
@@ -55,37 +55,37 @@ pub enum PortTarget {
 impl Port {
     /// What it says that does not go together, each with the key that says it.
     #[must_use]
-    pub fn mistakes(&self) -> Vec<Mistake> {
-        let (terms, reads) = (self.mode.terms(), self.protocol != Protocol::Tcp);
+    pub fn validate(&self) -> Vec<InvalidFieldError> {
+        let (terms, is_http) = (self.mode.properties(), self.protocol != Protocol::Tcp);
         let misplaced = [
             ("tls12", self.tls.tls12 && !terms.tls, "remove it, or set mode to tls or mtls"),
             ("certificate", self.tls.certificate.is_some() && !terms.tokens, "remove it, or set mode to tls"),
             ("strip_token", self.tls.strip_token && !terms.tokens, "remove it, or set mode to tls"),
-            ("strip_token", self.tls.strip_token && !reads, "remove it, or set protocol to http or grpc"),
+            ("strip_token", self.tls.strip_token && !is_http, "remove it, or set protocol to http or grpc"),
             (
                 "trusted_proxies",
-                !self.trusted_proxies.is_empty() && !reads,
+                !self.trusted_proxies.is_empty() && !is_http,
                 "remove it, or set protocol to http or grpc: nobody reads headers there",
             ),
             (
                 "proxy_protocol_v2",
-                self.proxy_v2 && reads,
+                self.proxy_v2 && is_http,
                 "remove it, or set protocol to tcp: elsewhere the app reads x-forwarded-client-cert",
             ),
         ];
-        let misplaced = misplaced.into_iter().filter(|(_, is_wrong, _)| *is_wrong);
-        let mistake = |(key, _, remedy)| Mistake::new(key, format!("{key} has no meaning on this port"), remedy);
-        misplaced.map(mistake).chain(self.health.mistake(self.protocol)).collect()
+        let misplaced = misplaced.into_iter().filter(|(_, is_misplaced, _)| *is_misplaced);
+        let diagnostic = |(key, _, remedy)| InvalidFieldError::new(key, format!("{key} has no meaning on this port"), remedy);
+        misplaced.map(diagnostic).chain(self.health.check_protocol(self.protocol)).collect()
     }
 
     /// What other ports of the workload have already.
     #[must_use]
-    pub fn clashes(&self, others: &[Self]) -> Vec<Mistake> {
+    pub fn check_conflicts(&self, others: &[Self]) -> Vec<InvalidFieldError> {
         let name = others.iter().any(|other| other.name == self.name);
         let port = others.iter().any(|other| other.port == self.port);
         let name = name.then(|| ("name", format!("port name {:?} is there twice", self.name.as_str()), "rename one"));
         let port = port.then(|| ("port", format!("port {} is there twice", self.port), "give one another number"));
-        name.into_iter().chain(port).map(|(key, problem, remedy)| Mistake::new(key, problem, remedy)).collect()
+        name.into_iter().chain(port).map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy)).collect()
     }
 }
 
@@ -93,21 +93,21 @@ impl Port {
 ///
 /// # Errors
 /// What a name may have.
-pub fn certificate_name(text: &str) -> Result<String, &'static str> {
-    let good = (1..=63).contains(&text.len())
+pub fn parse_certificate_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.'));
-    if good { Ok(text.to_owned()) } else { Err("1 to 63 of a-z, 0-9, '-' and '.'") }
+    if is_valid { Ok(text.to_owned()) } else { Err("1 to 63 of a-z, 0-9, '-' and '.'") }
 }
 
 /// The name of a socket file: one path segment that cannot lead anywhere else.
 ///
 /// # Errors
 /// What a name may have.
-pub fn socket_file(text: &str) -> Result<String, &'static str> {
-    let good = (1..=64).contains(&text.len())
+pub fn parse_socket_file(text: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=64).contains(&text.len())
         && !matches!(text, "." | "..")
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
-    if good {
+    if is_valid {
         Ok(text.to_owned())
     } else {
         Err("1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'")

@@ -16,7 +16,7 @@ pub enum Mode {
 
 /// What a mode means. Whoever serves a port or checks a rule asks here and does not tell the modes apart itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
+pub struct ModeProperties {
     /// Callers speak TLS, and it ends at the supervisor.
     pub tls: bool,
     /// Callers are known by the certificate that they must show.
@@ -27,22 +27,22 @@ pub struct Terms {
 
 impl Mode {
     /// Every mode by the word that files, messages and answers have for it.
-    pub const WORDS: [(&str, Self); 3] = [("mtls", Self::Mtls), ("tls", Self::Tls), ("tcp", Self::Tcp)];
+    pub const NAMES: [(&str, Self); 3] = [("mtls", Self::Mtls), ("tls", Self::Tls), ("tcp", Self::Tcp)];
 
     /// What it means.
     #[must_use]
-    pub const fn terms(self) -> Terms {
+    pub const fn properties(self) -> ModeProperties {
         match self {
-            Self::Mtls => Terms { tls: true, client_certificate: true, tokens: false },
-            Self::Tls => Terms { tls: true, client_certificate: false, tokens: true },
-            Self::Tcp => Terms { tls: false, client_certificate: false, tokens: false },
+            Self::Mtls => ModeProperties { tls: true, client_certificate: true, tokens: false },
+            Self::Tls => ModeProperties { tls: true, client_certificate: false, tokens: true },
+            Self::Tcp => ModeProperties { tls: false, client_certificate: false, tokens: false },
         }
     }
 
     /// Its word.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        word(&Self::WORDS, self)
+        name_of(&Self::NAMES, self)
     }
 }
 
@@ -60,18 +60,18 @@ pub enum Protocol {
 
 impl Protocol {
     /// Every protocol by the words that files, messages and answers have for it. `raw` is the control protocol's for `tcp`.
-    pub const WORDS: [(&str, Self); 4] =
+    pub const NAMES: [(&str, Self); 4] =
         [("tcp", Self::Tcp), ("raw", Self::Tcp), ("http", Self::Http), ("grpc", Self::Grpc)];
 
     /// Its word; the first, where it has two.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        word(&Self::WORDS, self)
+        name_of(&Self::NAMES, self)
     }
 }
 
-fn word<T: PartialEq>(words: &[(&'static str, T)], value: T) -> &'static str {
-    words.iter().find(|(_, other)| *other == value).map_or("", |(word, _)| word)
+fn name_of<T: PartialEq>(names: &[(&'static str, T)], value: T) -> &'static str {
+    names.iter().find(|(_, other)| *other == value).map_or("", |(name, _)| name)
 }
 
 #[cfg(test)]
@@ -79,11 +79,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_and_protocols_have_the_same_words_in_bundles_as_everywhere() {
-        for (word, mode) in Mode::WORDS {
-            assert_eq!(serde_json::to_value(mode).expect("a word"), word);
+    fn serde_names_match_name_tables() {
+        for (name, mode) in Mode::NAMES {
+            assert_eq!(serde_json::to_value(mode).expect("a word"), name);
         }
-        for protocol in Protocol::WORDS.map(|(_, protocol)| protocol) {
+        for protocol in Protocol::NAMES.map(|(_, protocol)| protocol) {
             assert_eq!(serde_json::to_value(protocol).expect("a word"), protocol.as_str());
         }
     }

@@ -12,7 +12,7 @@ pub const MAX_TRUSTED_PROXIES: usize = 64;
 /// That one proxy may set.
 pub(super) const MAX_HEADERS: usize = 32;
 /// What every proxy sets by itself, whatever its client sent. Most pass on `Forwarded` and `X-Forwarded-Host` as they come.
-const USUAL: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
+const DEFAULT_HEADERS: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
 
 /// A proxy in front of a port, and what it may say of its callers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,10 +47,10 @@ impl TrustedProxy {
     /// # Errors
     /// What is wrong with it.
     pub fn new<'h>(from: &str, headers: impl IntoIterator<Item = &'h str>) -> Result<Self, String> {
-        let from = peer(from)?;
-        let mut names = headers.into_iter().map(header).collect::<Result<BTreeSet<_>, _>>()?;
+        let from = parse_peer(from)?;
+        let mut names = headers.into_iter().map(parse_header_name).collect::<Result<BTreeSet<_>, _>>()?;
         if names.is_empty() {
-            names = USUAL.map(str::to_owned).into();
+            names = DEFAULT_HEADERS.map(str::to_owned).into();
         }
         if names.len() > MAX_HEADERS {
             Err(format!("more than {MAX_HEADERS} headers"))
@@ -60,7 +60,7 @@ impl TrustedProxy {
     }
 }
 
-fn peer(text: &str) -> Result<ProxyPeer, String> {
+fn parse_peer(text: &str) -> Result<ProxyPeer, String> {
     if text.starts_with("spiffe://") {
         return SpiffeId::new(text).map(ProxyPeer::Identity).map_err(|error| error.to_string());
     }
@@ -73,10 +73,10 @@ fn peer(text: &str) -> Result<ProxyPeer, String> {
     }
 }
 
-fn header(text: &str) -> Result<String, String> {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+fn parse_header_name(text: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     let name = text.to_ascii_lowercase();
-    if !(3..=64).contains(&name.len()) || !name.bytes().all(plain) {
+    if !(3..=64).contains(&name.len()) || !name.bytes().all(is_allowed) {
         return Err(format!("{text:?} is not the name of a header"));
     }
     if name.starts_with("x-nova-") { Err(format!("{name} is the supervisor's own")) } else { Ok(name) }
@@ -87,8 +87,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trusted_proxy_is_somebody_and_may_say_nothing_in_our_name() {
-        for (from, headers, wanted) in [
+    fn validates_peer_and_headers() {
+        for (from, headers, expected) in [
             ("0.0.0.0/0", vec![], "everybody"),
             ("::/0", vec![], "everybody"),
             ("10.0.0.1/8", vec![], "the network is 10.0.0.0/8"),
@@ -97,13 +97,13 @@ mod tests {
             ("10.0.0.0/8", vec!["x-nova-decision-id"], "the supervisor's own"),
             ("10.0.0.0/8", vec!["x forwarded"], "not the name of a header"),
         ] {
-            let got = TrustedProxy::new(from, headers).expect_err(from);
-            assert!(got.contains(wanted), "{from}: {got}");
+            let message = TrustedProxy::new(from, headers).expect_err(from);
+            assert!(message.contains(expected), "{from}: {message}");
         }
-        let usual = TrustedProxy::new("10.0.0.7", []).expect("one address");
-        assert_eq!(usual.from, ProxyPeer::Range("10.0.0.7/32".parse().expect("a range")));
-        assert!(usual.headers.iter().eq(["x-forwarded-for", "x-forwarded-proto"]));
-        let own = TrustedProxy::new("spiffe://a/t/t/w/lb", ["CF-Connecting-IP"]).expect("an identity");
-        assert!(own.headers.contains("cf-connecting-ip"));
+        let with_defaults = TrustedProxy::new("10.0.0.7", []).expect("one address");
+        assert_eq!(with_defaults.from, ProxyPeer::Range("10.0.0.7/32".parse().expect("a range")));
+        assert!(with_defaults.headers.iter().eq(["x-forwarded-for", "x-forwarded-proto"]));
+        let custom = TrustedProxy::new("spiffe://a/t/t/w/lb", ["CF-Connecting-IP"]).expect("an identity");
+        assert!(custom.headers.contains("cf-connecting-ip"));
     }
 }

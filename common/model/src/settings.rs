@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 use serde_json::Value;
 
 /// Makes a struct out of a table with a row for each setting: `field: type = default, "key" in range;`.
@@ -32,10 +32,10 @@ macro_rules! settings {
             ///
             /// # Errors
             /// When it is not in range, or no setting has this key.
-            pub fn set(&mut self, key: &str, written: &serde_json::Value) -> Result<(), nova_daemon::report::Mistake> {
+            pub fn set(&mut self, key: &str, written: &serde_json::Value) -> Result<(), nova_daemon::report::InvalidFieldError> {
                 match key {
                     $($key => self.$field = $crate::settings::read($key, written, $range)?,)*
-                    _ => return Err($crate::settings::unknown(key, Self::KEYS)),
+                    _ => return Err($crate::settings::unknown_key(key, Self::KEYS)),
                 }
                 Ok(())
             }
@@ -57,7 +57,7 @@ pub(super) use settings;
 /// What a setting may be. Times are written in milliseconds.
 pub(super) trait Setting: Sized {
     /// From a number in range, or from `true` or `false`.
-    fn read(written: &Value) -> Option<Self>;
+    fn read(value: &Value) -> Option<Self>;
     /// As it is read.
     fn write(&self) -> Value;
     /// What to write instead of something else.
@@ -66,16 +66,16 @@ pub(super) trait Setting: Sized {
     }
 }
 
-pub(super) fn read<T: Setting>(key: &'static str, written: &Value, range: RangeInclusive<u64>) -> Result<T, Mistake> {
-    let fits = written.as_u64().is_none_or(|number| range.contains(&number));
-    T::read(written).filter(|_| fits).ok_or_else(|| {
-        let shown = written.as_str().map_or_else(|| written.to_string(), |text| text.chars().take(40).collect());
-        Mistake::new(key, format!("{key} {shown:?} is not in range"), T::remedy(&range))
+pub(super) fn read<T: Setting>(key: &'static str, value: &Value, range: RangeInclusive<u64>) -> Result<T, InvalidFieldError> {
+    let in_range = value.as_u64().is_none_or(|number| range.contains(&number));
+    T::read(value).filter(|_| in_range).ok_or_else(|| {
+        let display_value = value.as_str().map_or_else(|| value.to_string(), |text| text.chars().take(40).collect());
+        InvalidFieldError::new(key, format!("{key} {display_value:?} is not in range"), T::remedy(&range))
     })
 }
 
-pub(super) fn unknown(key: &str, known: &[&str]) -> Mistake {
-    Mistake::new("", format!("unknown key {key:?}"), format!("known keys: {}", known.join(", ")))
+pub(super) fn unknown_key(key: &str, known: &[&str]) -> InvalidFieldError {
+    InvalidFieldError::new("", format!("unknown key {key:?}"), format!("known keys: {}", known.join(", ")))
 }
 
 macro_rules! number {
@@ -93,8 +93,8 @@ macro_rules! number {
 number!(u32, u64, usize);
 
 impl Setting for Duration {
-    fn read(written: &Value) -> Option<Self> {
-        written.as_u64().map(Self::from_millis)
+    fn read(value: &Value) -> Option<Self> {
+        value.as_u64().map(Self::from_millis)
     }
     fn write(&self) -> Value {
         u64::try_from(self.as_millis()).unwrap_or(u64::MAX).into()
@@ -102,8 +102,8 @@ impl Setting for Duration {
 }
 
 impl Setting for bool {
-    fn read(written: &Value) -> Option<Self> {
-        written.as_bool()
+    fn read(value: &Value) -> Option<Self> {
+        value.as_bool()
     }
     fn write(&self) -> Value {
         (*self).into()
@@ -114,8 +114,8 @@ impl Setting for bool {
 }
 
 impl<T: Setting> Setting for Option<T> {
-    fn read(written: &Value) -> Option<Self> {
-        T::read(written).map(Some)
+    fn read(value: &Value) -> Option<Self> {
+        T::read(value).map(Some)
     }
     fn write(&self) -> Value {
         self.as_ref().map_or(Value::Null, Setting::write)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nova_proto::ids::{InvalidId, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::{InvalidIdError, SpiffeId, TenantId, WorkloadId};
 
 use super::Port;
 use crate::host::Host;
@@ -46,7 +46,7 @@ impl Workload {
 ///
 /// # Errors
 /// Why it is not one.
-pub fn workload_id(text: &str) -> Result<WorkloadId, String> {
+pub fn parse_workload_id(text: &str) -> Result<WorkloadId, String> {
     let id = WorkloadId::new(text).map_err(|error| error.to_string())?;
     match Host::parse(text) {
         Ok(host) if host.is_special_name() => {
@@ -62,7 +62,7 @@ pub fn workload_id(text: &str) -> Result<WorkloadId, String> {
 ///
 /// # Errors
 /// When the trust domain is not one.
-pub fn spiffe_id(trust_domain: &str, tenant: &TenantId, workload: &WorkloadId) -> Result<SpiffeId, InvalidId> {
+pub fn spiffe_id(trust_domain: &str, tenant: &TenantId, workload: &WorkloadId) -> Result<SpiffeId, InvalidIdError> {
     SpiffeId::new(format!("spiffe://{trust_domain}/t/{tenant}/w/{workload}"))
 }
 

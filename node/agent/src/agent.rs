@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use crate::capability::Lack;
-use crate::load::{load, tell_mistakes};
+use crate::capability::MissingCapability;
+use crate::load::{load, print_diagnostics};
 use crate::pods::{Node, Pods};
 
 /// The agent, as its servers and loops see it.
@@ -14,10 +14,10 @@ use crate::pods::{Node, Pods};
 pub struct Agent {
     node: Arc<Node>,
     pods: Mutex<Pods>,
-    mistakes: Mutex<Vec<String>>,
+    diagnostics: Mutex<Vec<String>>,
     /// What keeps workloads from this node now.
-    lacks: watch::Sender<Vec<Lack>>,
-    gentle_stop: watch::Sender<bool>,
+    missing_capabilities: watch::Sender<Vec<MissingCapability>>,
+    graceful_shutdown: watch::Sender<bool>,
 }
 
 impl Agent {
@@ -25,9 +25,9 @@ impl Agent {
         Self {
             pods: Mutex::new(Pods::new(Arc::clone(&node))),
             node,
-            mistakes: Mutex::default(),
-            lacks: watch::Sender::new(vec![Lack::of_a_start()]),
-            gentle_stop: watch::Sender::new(false),
+            diagnostics: Mutex::default(),
+            missing_capabilities: watch::Sender::new(vec![MissingCapability::starting()]),
+            graceful_shutdown: watch::Sender::new(false),
         }
     }
 
@@ -39,43 +39,43 @@ impl Agent {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn mistakes(&self) -> Vec<String> {
-        self.mistakes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn diagnostics(&self) -> Vec<String> {
+        self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Notes what is wrong with the placements as they are now.
-    pub(crate) fn note_mistakes(&self, mistakes: Vec<String>) {
-        *self.mistakes.lock().unwrap_or_else(PoisonError::into_inner) = mistakes;
+    pub(crate) fn set_diagnostics(&self, diagnostics: Vec<String>) {
+        *self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner) = diagnostics;
     }
 
-    pub(crate) fn lacks(&self) -> &watch::Sender<Vec<Lack>> {
-        &self.lacks
+    pub(crate) fn missing_capabilities(&self) -> &watch::Sender<Vec<MissingCapability>> {
+        &self.missing_capabilities
     }
 
     /// Drains everything; the agent ends when that is done.
-    pub(crate) fn stop_gently(&self) {
-        self.pods().end(true);
-        self.gentle_stop.send_replace(true);
+    pub(crate) fn shut_down_gracefully(&self) {
+        self.pods().stop_all(true);
+        self.graceful_shutdown.send_replace(true);
     }
 
     /// Whether everything drains because somebody asked for it.
-    pub(crate) fn stops_gently(&self) -> bool {
-        *self.gentle_stop.borrow()
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        *self.graceful_shutdown.borrow()
     }
 
     /// Takes what the placements file says now; one with mistakes changes nothing.
     pub(crate) fn reload(&self, path: &Path, node: Option<&str>, trust_domain: Option<&str>) {
-        let mistakes = match load(path, node, trust_domain) {
+        let diagnostics = match load(path, node, trust_domain) {
             Ok(placements) => {
                 tracing::info!(placements = placements.len(), "loaded {}", path.display());
-                self.pods().place(placements);
+                self.pods().reconcile(placements);
                 Vec::new()
             }
-            Err(mistakes) => {
-                tell_mistakes(&mistakes, "nothing was changed");
-                mistakes
+            Err(diagnostics) => {
+                print_diagnostics(&diagnostics, "nothing was changed");
+                diagnostics
             }
         };
-        self.note_mistakes(mistakes);
+        self.set_diagnostics(diagnostics);
     }
 }

@@ -13,16 +13,16 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), String> {
     let ranges =
         [("--vmm-users", options.children.vmm_users), ("--dedicated-users", options.supervisors.dedicated_users)];
     let ranges: Vec<(&str, IdRange)> = ranges.into_iter().filter_map(|(name, range)| Some((name, range?))).collect();
-    if let [(one, first), (other, second)] = ranges[..]
+    if let [(first_flag, first), (second_flag, second)] = ranges[..]
         && first.overlaps(&second)
     {
-        return Err(format!("{one} and {other} have users in common: give each a range of its own"));
+        return Err(format!("{first_flag} and {second_flag} have users in common: give each a range of its own"));
     }
-    let named = options.dedicated.iter().flat_map(|own| [own.uid, own.gid]);
-    let named: Vec<u32> = named.chain(options.supervisor_uid.iter().copied()).chain(options.supervisor_gid).collect();
+    let supervisor_ids = options.dedicated.iter().flat_map(|instance| [instance.uid, instance.gid]);
+    let supervisor_ids: Vec<u32> = supervisor_ids.chain(options.supervisor_uid.iter().copied()).chain(options.supervisor_gid).collect();
     for (name, range) in &ranges {
-        if let Some(taken) = named.iter().find(|id| range.contains(**id)) {
-            return Err(format!("{name} has {taken}, which is a supervisor's already: choose another range"));
+        if let Some(conflict) = supervisor_ids.iter().find(|id| range.contains(**id)) {
+            return Err(format!("{name} has {conflict}, which is a supervisor's already: choose another range"));
         }
         if !nix::unistd::geteuid().is_root() {
             return Err(format!("{name} needs root: only root can start programs as somebody else"));
@@ -49,35 +49,35 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    fn checked(more: &[&str]) -> Result<(), String> {
-        let start = ["nova-agent", "run", "--placements", "p", "--control-socket", "c", "--guest-root", "g"];
-        let Ok(Cli { command: Command::Run(options) }) = Cli::try_parse_from(start.iter().chain(more)) else {
+    fn check_args(extra: &[&str]) -> Result<(), String> {
+        let base = ["nova-agent", "run", "--placements", "p", "--control-socket", "c", "--guest-root", "g"];
+        let Ok(Cli { command: Command::Run(options) }) = Cli::try_parse_from(base.iter().chain(extra)) else {
             return Err("no options".to_owned());
         };
         check(&options)
     }
 
     #[test]
-    fn users_of_vmms_and_of_supervisors_are_never_the_same() {
-        assert_eq!(checked(&[]), Ok(()));
-        let own = ["--dedicated-config", "t", "--dedicated-dir", "d", "--dedicated-users", "500-600"];
-        for (more, told) in [
+    fn rejects_overlapping_user_ranges() {
+        assert_eq!(check_args(&[]), Ok(()));
+        let dedicated = ["--dedicated-config", "t", "--dedicated-dir", "d", "--dedicated-users", "500-600"];
+        for (extra, expected) in [
             (vec!["--vmm-users", "600-700"], "in common"),
             (vec!["--supervisor-uid", "550"], "has 550"),
             (vec!["--dedicated", "a=7:600:/s"], "has 600"),
         ] {
-            let refused = checked(&[&own[..], &more[..]].concat()).expect_err("refused");
-            assert!(refused.contains(told), "{refused}");
+            let error = check_args(&[&dedicated[..], &extra[..]].concat()).expect_err("refused");
+            assert!(error.contains(expected), "{error}");
         }
-        assert!(checked(&["--vmm-users", "600-700", "--guests", "process"]).is_err());
+        assert!(check_args(&["--vmm-users", "600-700", "--guests", "process"]).is_err());
     }
 
     #[test]
-    fn no_dedicated_supervisor_is_behind_a_switch_without_an_address() {
-        let behind = ["--ovs-bridge", "b", "--ovs-gateway-mac", "m", "--ovs-resolver", "10.64.99.53"];
-        let own = [&behind[..], &["--dedicated-config", "t", "--dedicated-dir", "d"]].concat();
-        assert_eq!(checked(&behind), Ok(()));
-        assert!(checked(&own).expect_err("refused").contains("--ovs-dedicated-ip"));
-        assert_eq!(checked(&[&own[..], &["--ovs-dedicated-ip", "10.64.99.130"]].concat()), Ok(()));
+    fn requires_dedicated_ip_with_switch() {
+        let switch_args = ["--ovs-bridge", "b", "--ovs-gateway-mac", "m", "--ovs-resolver", "10.64.99.53"];
+        let dedicated = [&switch_args[..], &["--dedicated-config", "t", "--dedicated-dir", "d"]].concat();
+        assert_eq!(check_args(&switch_args), Ok(()));
+        assert!(check_args(&dedicated).expect_err("refused").contains("--ovs-dedicated-ip"));
+        assert_eq!(check_args(&[&dedicated[..], &["--ovs-dedicated-ip", "10.64.99.130"]].concat()), Ok(()));
     }
 }

@@ -15,32 +15,32 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::agent::Agent;
-use crate::children::{Children, Records};
+use crate::children::{ChildRegistry, RecordStore};
 use crate::cli::{GuestKind, RouteMode, RunOptions};
-use crate::dedicated::{self, Instance, Sources};
-use crate::delivery::Delivery;
+use crate::dedicated::{self, DedicatedInstance, SecretSources};
+use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{Guests, Microvm, MicrovmOptions, ProcessGuests};
+use crate::guest::{GuestRuntime, Microvm, MicrovmOptions, ProcessGuests};
 use crate::history::{History, now_ms};
-use crate::load::{load, tell_mistakes};
-use crate::net::flows::Flows;
+use crate::load::{load, print_diagnostics};
+use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
-use crate::pods::{self, Node, Wanted};
-use crate::supervisors::{self, Own, Start, SupervisorRecord, Supervisors};
-use crate::syscalls::Syscalls;
-use crate::table::Table;
+use crate::pods::{self, Node, DesiredState};
+use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, SupervisorRecord, Supervisors};
+use crate::syscalls::SyscallIntegration;
+use crate::table::EndpointTable;
 use crate::watch::FileWatch;
 use crate::{admin, apart, capability, controller, folders, server, sockets};
 
 /// What is written down of supervisors, and what an agent before us wrote.
-type LeftSupervisors = (Records<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
+type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
 
 /// How often the placements file is looked at.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that operators and supervisors get to read the last answer.
-const FAREWELL: Duration = Duration::from_millis(500);
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
 
 /// Runs the agent until it is told to stop.
 ///
@@ -48,42 +48,42 @@ const FAREWELL: Duration = Duration::from_millis(500);
 /// When it cannot start; what it started is gone again then.
 pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     options.make_absolute()?;
-    options.supervisors.find_trust_domain();
-    Instance::check_apart(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)
+    options.supervisors.resolve_trust_domain();
+    DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)
         .map_err(anyhow::Error::msg)?;
     apart::check(&options).map_err(anyhow::Error::msg)?;
     // Sockets that children make are for owner and group; the group is the supervisor's through the set-gid folder.
     umask(Mode::from_bits_truncate(0o007));
     // Before it is read: what changes from now on is read again.
     let watch = options.placements.as_deref().map(FileWatch::new);
-    let first = |path: &Path| first_placements(path, &options);
-    let placements = options.placements.as_deref().map(first).transpose()?;
-    let _lock = make_folders(&options)?;
-    let (children, left) = Children::open(&options.run_dir, &options.children).context("cannot read what is left")?;
-    let placed = placements.iter().flatten().map(|placement| placement.endpoint.ip);
-    let supervisors: LeftSupervisors =
-        Records::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
-    let networks = supervisors::networks(&supervisors.1, options.switch.dedicated_ip);
-    let kept = placed.chain(pods::addresses(&left)).chain(networks).collect();
-    let flows = Flows::open(&options.switch, options.supervisor_netns.as_deref(), &kept).await?.map(Arc::new);
-    let node = Arc::new(make_node(&options, children, supervisors, flows)?);
-    let left = node.take_over(left).await;
-    let result = serve(&options, node, left, placements, watch).await;
-    clean(&options);
+    let load_initial = |path: &Path| initial_placements(path, &options);
+    let placements = options.placements.as_deref().map(load_initial).transpose()?;
+    let _lock = create_dirs(&options)?;
+    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children).context("cannot read what is left")?;
+    let placed_ips = placements.iter().flatten().map(|placement| placement.endpoint.ip);
+    let supervisors: SupervisorState =
+        RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
+    let networks = supervisors::adoptable_networks(&supervisors.1, options.switch.dedicated_ip);
+    let retained_ips = placed_ips.chain(pods::adoptable_addresses(&previous)).chain(networks).collect();
+    let flows = FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
+    let node = Arc::new(build_node(&options, children, supervisors, flows)?);
+    let previous = node.adopt_all(previous).await;
+    let result = serve(&options, node, previous, placements, watch).await;
+    clean_up(&options);
     result
 }
 
-fn first_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
-    load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|mistakes| {
-        tell_mistakes(&mistakes, "nothing was started");
-        anyhow::anyhow!("{} mistakes in {}", mistakes.len(), path.display())
+fn initial_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
+    load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|diagnostics| {
+        print_diagnostics(&diagnostics, "nothing was started");
+        anyhow::anyhow!("{} mistakes in {}", diagnostics.len(), path.display())
     })
 }
 
 async fn serve(
     options: &RunOptions,
     node: Arc<Node>,
-    left: Vec<Wanted>,
+    previous: Vec<DesiredState>,
     placements: Option<Vec<Placement>>,
     watch: Option<FileWatch>,
 ) -> anyhow::Result<()> {
@@ -91,70 +91,70 @@ async fn serve(
     let mut uids = options.supervisor_uid.clone();
     uids.push(own_uid);
     let listener = sockets::listen(&options.control_socket, 0o660, options.supervisor_gid)?;
-    let operators = sockets::listen(&options.run_dir.join(admin::SOCKET), 0o600, None)?;
+    let admin_listener = sockets::listen(&options.run_dir.join(admin::SOCKET_NAME), 0o600, None)?;
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let mut servers = serve_dedicated(options, &node.table)?;
     servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     node.supervisors.start_shared();
-    node.supervisors.end_left().await;
+    node.supervisors.stop_orphans().await;
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
-    agent.pods().resume(left);
+    agent.pods().resume(previous);
     // At once, so that nothing starts as it was and is not placed any more. A controller says that later.
     if let Some(placements) = placements {
-        agent.pods().place(placements);
+        agent.pods().reconcile(placements);
     }
-    let mut outside = follow_outside(&agent, Arc::clone(&node), options);
-    let operators = tokio::spawn(admin::server::serve(operators, Arc::clone(&agent)));
+    let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options);
+    let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready: supervisors may connect");
-    follow(&agent, options, watch, &mut signals).await;
-    outside.shutdown().await;
-    if options.children.keep && !agent.stops_gently() {
+    main_loop(&agent, options, watch, &mut signals).await;
+    background.shutdown().await;
+    if options.children.keep && !agent.is_shutting_down() {
         tracing::info!("guests and supervisors go on; the next agent with this run dir takes them over");
         return Ok(());
     }
-    let tasks = agent.pods().end(false);
+    let tasks = agent.pods().stop_all(false);
     for task in tasks {
         let _ = task.await;
     }
-    tokio::time::sleep(FAREWELL).await;
+    tokio::time::sleep(SHUTDOWN_LINGER).await;
     node.supervisors.stop().await;
     if !options.children.keep {
         // Those that an agent before us had kept have ended too.
         let _ = fs::remove_dir_all(options.run_dir.join("state/supervisors"));
     }
-    operators.abort();
+    admin_server.abort();
     servers.shutdown().await;
     Ok(())
 }
 
 /// Looks after the switch, after what the node can do, and after whoever places pods here.
-fn follow_outside(agent: &Arc<Agent>, node: Arc<Node>, options: &RunOptions) -> JoinSet<Infallible> {
-    let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).follow()).collect();
-    tasks.spawn(capability::follow(node, agent.lacks().clone()));
-    if let (Some(socket), Some(name)) = (options.upward.controller.clone(), options.node.clone()) {
-        tasks.spawn(controller::follow(Arc::clone(agent), socket, name, options.upward.clone()));
+fn spawn_background_tasks(agent: &Arc<Agent>, node: Arc<Node>, options: &RunOptions) -> JoinSet<Infallible> {
+    let mut tasks: JoinSet<Infallible> = node.flows.iter().map(|flows| Arc::clone(flows).reconcile_forever()).collect();
+    tasks.spawn(capability::monitor(node, agent.missing_capabilities().clone()));
+    if let (Some(socket), Some(name)) = (options.controller_options.controller.clone(), options.node.clone()) {
+        tasks.spawn(controller::run(Arc::clone(agent), socket, name, options.controller_options.clone()));
     }
     tasks
 }
 
 /// A socket and a task for the supervisor of each workload that has its own.
-fn serve_dedicated(options: &RunOptions, table: &Arc<Table>) -> anyhow::Result<JoinSet<()>> {
+fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<JoinSet<()>> {
     let mut servers = JoinSet::new();
     for instance in &options.dedicated {
-        let listener = sockets::listen_for(&instance.socket, instance.uid, instance.gid)?;
+        let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
         servers.spawn(dedicated::serve(listener, instance.clone(), sources(options), Arc::clone(table)));
     }
     Ok(servers)
 }
 
 /// Follows the file until somebody stops us: a signal at once, an operator when everything has drained.
-async fn follow(
+async fn main_loop(
     agent: &Agent,
     options: &RunOptions,
     mut watch: Option<FileWatch>,
     signals: &mut [tokio::signal::unix::Signal; 2],
 ) {
-    let mut ticks = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let [terminate, interrupt] = signals;
     loop {
@@ -163,33 +163,33 @@ async fn follow(
             _ = terminate.recv() => return,
             _ = interrupt.recv() => return,
         }
-        if agent.stops_gently() {
+        if agent.is_shutting_down() {
             if agent.pods().is_empty() {
                 return;
             }
         } else if let (Some(path), Some(watch)) = (&options.placements, &mut watch)
-            && watch.look()
+            && watch.poll()
         {
             agent.reload(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref());
         }
     }
 }
 
-fn make_node(
+fn build_node(
     options: &RunOptions,
-    children: Children,
-    supervisors: LeftSupervisors,
-    flows: Option<Arc<Flows>>,
+    children: ChildRegistry,
+    supervisors: SupervisorState,
+    flows: Option<Arc<FlowManager>>,
 ) -> anyhow::Result<Node> {
     // While guests go on, their supervisor is told of no time without them.
-    let open = if options.children.keep { Syscalls::open } else { Syscalls::new };
+    let open = if options.children.keep { SyscallIntegration::open } else { SyscallIntegration::new };
     let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
     let syscalls = syscalls.transpose().map_err(anyhow::Error::msg)?;
-    let table = Arc::new(Table::new(now_ms()));
+    let table = Arc::new(EndpointTable::new(now_ms()));
     Ok(Node {
-        supervisors: make_supervisors(options, supervisors, &table, flows.as_ref())?,
+        supervisors: build_supervisors(options, supervisors, &table, flows.as_ref())?,
         table,
-        guests: make_guests(options)?,
+        guests: build_guests(options)?,
         routes: match options.routes {
             RouteMode::Managed => Routes::Managed,
             RouteMode::External => Routes::External(options.supervisor_netns.clone()),
@@ -201,10 +201,10 @@ fn make_node(
         ports: LinkPorts {
             host: options.host_port.clone(),
             guest: options.guest_port,
-            syscalls: syscalls.as_ref().map(Syscalls::port),
+            syscalls: syscalls.as_ref().map(SyscallIntegration::port),
         },
         syscalls,
-        delivery: Delivery::new(options.uds_root.clone()),
+        delivery: SocketDelivery::new(options.uds_root.clone()),
         guest_root: options.guest_root.clone(),
         run_dir: options.run_dir.clone(),
         gid: options.supervisor_gid,
@@ -216,50 +216,50 @@ fn make_node(
     })
 }
 
-fn make_supervisors(
+fn build_supervisors(
     options: &RunOptions,
-    (records, left): LeftSupervisors,
-    table: &Arc<Table>,
-    flows: Option<&Arc<Flows>>,
+    (records, previous): SupervisorState,
+    table: &Arc<EndpointTable>,
+    flows: Option<&Arc<FlowManager>>,
 ) -> anyhow::Result<Supervisors> {
-    let wanted = &options.supervisors;
-    let own = wanted.dedicated_config.clone().zip(wanted.dedicated_dir.clone()).map(|(template, dir)| Own {
+    let config = &options.supervisors;
+    let dedicated = config.dedicated_config.clone().zip(config.dedicated_dir.clone()).map(|(template, dir)| DedicatedSupervisors {
         template,
         dir,
-        users: wanted.dedicated_users,
-        first_port: wanted.dedicated_port,
+        users: config.dedicated_users,
+        first_port: config.dedicated_port,
         switch: flows.cloned().zip(options.switch.dedicated_ip),
         guest_root: options.guest_root.clone(),
         sources: sources(options),
         table: Arc::clone(table),
         state: Mutex::default(),
-        turn: tokio::sync::RwLock::default(),
+        lifecycle_lock: tokio::sync::RwLock::default(),
     });
-    let start = Start {
+    let launcher = SupervisorLauncher {
         self_exe: std::env::current_exe().context("cannot find our own program")?,
-        program: wanted.program()?,
+        program: config.program()?,
         namespace: options.supervisor_netns.clone(),
         run_dir: options.run_dir.clone(),
         records,
     };
-    Ok(Supervisors::new(start, wanted.supervisor.clone(), own, left))
+    Ok(Supervisors::new(launcher, config.supervisor.clone(), dedicated, previous))
 }
 
 /// Where the SVIDs and credentials of dedicated pods come from.
-fn sources(options: &RunOptions) -> Sources {
-    Sources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
+fn sources(options: &RunOptions) -> SecretSources {
+    SecretSources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
 }
 
-fn make_guests(options: &RunOptions) -> anyhow::Result<Guests> {
+fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
     let self_exe = std::env::current_exe().context("cannot find our own program")?;
     let bin_dir =
         || options.guest_bin_dir.clone().context("name the folder of nova-init and nova-relay with --guest-bin-dir");
     Ok(match options.guests {
-        GuestKind::None => Guests::None,
+        GuestKind::None => GuestRuntime::None,
         GuestKind::Kata if options.syscalls.is_some() => {
             bail!("--syscalls is for apps that this agent starts: with --guests kata the container runtime does that")
         }
-        GuestKind::Kata => Guests::Kata(options.kata.guests()?),
+        GuestKind::Kata => GuestRuntime::Kata(options.kata.build()?),
         GuestKind::Process => {
             let bin_dir = bin_dir()?;
             for program in
@@ -269,9 +269,9 @@ fn make_guests(options: &RunOptions) -> anyhow::Result<Guests> {
                     bail!("{} is missing: build the guest programs", bin_dir.join(program).display());
                 }
             }
-            let ours = [options.guest_root.clone(), options.run_dir.clone()];
-            let hide = ours.into_iter().chain(options.hide.iter().cloned()).collect();
-            Guests::Process(ProcessGuests { self_exe, bin_dir, hide })
+            let agent_dirs = [options.guest_root.clone(), options.run_dir.clone()];
+            let hide = agent_dirs.into_iter().chain(options.hide.iter().cloned()).collect();
+            GuestRuntime::Process(ProcessGuests { self_exe, bin_dir, hide })
         }
         GuestKind::Microvm => {
             let vm = &options.microvm;
@@ -285,7 +285,7 @@ fn make_guests(options: &RunOptions) -> anyhow::Result<Guests> {
                 extra_modules: vm.extra_module.clone(),
                 extra_files: vm.extra_file.clone(),
             };
-            let options_vm = MicrovmOptions {
+            let vm_options = MicrovmOptions {
                 self_exe,
                 qemu: vm.qemu.clone(),
                 vsock: vm.vsock()?,
@@ -293,39 +293,39 @@ fn make_guests(options: &RunOptions) -> anyhow::Result<Guests> {
                 machine: vm.machine,
                 accel: vm.accel,
             };
-            Guests::Microvm(Box::new(Microvm::prepare(options_vm, &image, &options.run_dir)?))
+            GuestRuntime::Microvm(Box::new(Microvm::prepare(vm_options, &image, &options.run_dir)?))
         }
     })
 }
 
 /// Makes run dir and guest root, and takes the run dir for us: the lock goes with the process.
-fn make_folders(options: &RunOptions) -> anyhow::Result<fs::File> {
+fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
-    let make = |path: &Path, mode: u32, gid: Option<u32>| {
-        folders::make(path, mode, None, gid).with_context(|| format!("cannot make {}", path.display()))
+    let create = |path: &Path, mode: u32, gid: Option<u32>| {
+        folders::create(path, mode, None, gid).with_context(|| format!("cannot make {}", path.display()))
     };
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} belongs to another user: choose a folder of your own with --run-dir", run.display());
     }
     // VMMs with users of their own pass through it to what was given to them; all else in it is closed to them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
-    make(run, mode, None)?;
+    create(run, mode, None)?;
     let lock = fs::File::create(run.join("lock")).context("cannot make the lock file")?;
     if lock.try_lock().is_err() {
         bail!("another nova-agent runs in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
     }
     // Supervisors of one workload and VMMs are in no common group: they may pass, and see only their own pods' folders.
-    let has_strangers = !options.dedicated.is_empty()
+    let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
-    make(&options.guest_root, if has_strangers { 0o751 } else { 0o750 }, options.supervisor_gid)?;
+    create(&options.guest_root, if has_other_users { 0o751 } else { 0o750 }, options.supervisor_gid)?;
     if let [uid] = options.supervisor_uid[..]
         && nix::unistd::geteuid().is_root()
     {
         // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
         let path = options.guest_root.join(".supervisor");
         if !path.exists() {
-            folders::make(&path, 0o700, Some(uid), None).with_context(|| format!("cannot make {}", path.display()))?;
+            folders::create(&path, 0o700, Some(uid), None).with_context(|| format!("cannot make {}", path.display()))?;
         }
     }
     let pods = run.join("pods");
@@ -333,16 +333,16 @@ fn make_folders(options: &RunOptions) -> anyhow::Result<fs::File> {
         // What an agent that was killed left behind.
         let _ = fs::remove_dir_all(&pods);
     }
-    make(&pods, mode, None)?;
+    create(&pods, mode, None)?;
     Ok(lock)
 }
 
 /// Removes what this run made. Logs of the pods stay, so that a failed run can be understood, and so does what the next agent must know.
-fn clean(options: &RunOptions) {
+fn clean_up(options: &RunOptions) {
     for socket in options.dedicated.iter().map(|instance| &instance.socket).chain([&options.control_socket]) {
         let _ = fs::remove_file(socket);
     }
-    for file in [admin::SOCKET, "base.cpio", "kernel", "lock"] {
+    for file in [admin::SOCKET_NAME, "base.cpio", "kernel", "lock"] {
         let _ = fs::remove_file(options.run_dir.join(file));
     }
 }

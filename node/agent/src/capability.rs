@@ -7,73 +7,73 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::failure::Failure;
+use crate::failure::FailureReason;
 use crate::pods::Node;
 use crate::supervisors::SupervisorStatus;
-use crate::table::Table;
+use crate::table::EndpointTable;
 
 /// The label of a node that can. Whoever places pods looks for it.
 pub const LABEL: &str = "nova.io/cap.nova-runtime";
 /// How often the parts are looked at.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A part that is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack {
+pub struct MissingCapability {
     /// What a pod fails of that comes nevertheless.
-    pub failure: Failure,
+    pub failure: FailureReason,
     /// What is missing, and what to do.
-    pub what: String,
+    pub message: String,
 }
 
-impl Lack {
+impl MissingCapability {
     /// Of an agent that has not looked yet.
-    pub(crate) fn of_a_start() -> Self {
-        Self { failure: Failure::SupervisorUnavailable, what: "the agent has just started".to_owned() }
+    pub(crate) fn starting() -> Self {
+        Self { failure: FailureReason::SupervisorUnavailable, message: "the agent has just started".to_owned() }
     }
 }
 
 /// Keeps `lacks` as they are now, for ever.
-pub(crate) async fn follow(node: Arc<Node>, lacks: watch::Sender<Vec<Lack>>) -> Infallible {
+pub(crate) async fn monitor(node: Arc<Node>, missing: watch::Sender<Vec<MissingCapability>>) -> Infallible {
     loop {
-        let now = look(&node).await;
-        lacks.send_if_modified(|before| {
-            let is_new = *before != now;
-            if is_new {
-                tracing::info!(lacks = ?now.iter().map(|lack| &lack.what).collect::<Vec<_>>(), "parts of the node");
-                *before = now;
+        let current = check_node(&node).await;
+        missing.send_if_modified(|previous| {
+            let changed = *previous != current;
+            if changed {
+                tracing::info!(lacks = ?current.iter().map(|capability| &capability.message).collect::<Vec<_>>(), "parts of the node");
+                *previous = current;
             }
-            is_new
+            changed
         });
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn look(node: &Node) -> Vec<Lack> {
-    let mut lacks = Vec::new();
-    if let Err(what) = node.guests.check() {
-        lacks.push(Lack { failure: Failure::VmBootFailed, what });
+async fn check_node(node: &Node) -> Vec<MissingCapability> {
+    let mut missing = Vec::new();
+    if let Err(message) = node.guests.check() {
+        missing.push(MissingCapability { failure: FailureReason::VmBootFailed, message });
     }
     if !has_supervisor(&node.table) {
-        let what = why_no_supervisor(&node.supervisors.status());
-        lacks.push(Lack { failure: Failure::SupervisorUnavailable, what });
+        let message = describe_missing_supervisor(&node.supervisors.status());
+        missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message });
     }
     if let Some(syscalls) = &node.syscalls
-        && let Err(what) = syscalls.check().await
+        && let Err(message) = syscalls.check().await
     {
-        lacks.push(Lack { failure: Failure::SupervisorUnavailable, what });
+        missing.push(MissingCapability { failure: FailureReason::SupervisorUnavailable, message });
     }
-    lacks
+    missing
 }
 
 /// One that has applied a revision is past its start.
-fn has_supervisor(table: &Table) -> bool {
+fn has_supervisor(table: &EndpointTable) -> bool {
     table.slots().iter().any(|(key, info)| key.dedicated.is_empty() && info.live && info.applied > 0)
 }
 
 /// `started` are the supervisors that this agent runs itself.
-fn why_no_supervisor(started: &[SupervisorStatus]) -> String {
-    match started.iter().find(|own| own.dedicated.is_empty()) {
+fn describe_missing_supervisor(started: &[SupervisorStatus]) -> String {
+    match started.iter().find(|status| status.dedicated.is_empty()) {
         None => {
             "no shared supervisor is connected and has taken its endpoints; start one, and let it connect here".into()
         }
@@ -91,29 +91,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_connected_shared_supervisor_that_has_its_endpoints_counts() {
-        let table = Table::new(1);
+    fn requires_synced_shared_supervisor() {
+        let table = EndpointTable::new(1);
         let (dedicated, _updates) = table.join(Hello { dedicated_workload: "a".into(), ..Hello::default() });
-        table.applied(dedicated, 1);
+        table.record_applied(dedicated, 1);
         let (shared, _updates) = table.join(Hello::default());
         assert!(!has_supervisor(&table), "it has only just connected");
-        table.applied(shared, 1);
+        table.record_applied(shared, 1);
         assert!(has_supervisor(&table));
         table.leave(shared);
         assert!(!has_supervisor(&table), "it is gone");
     }
 
     #[test]
-    fn a_supervisor_that_the_agent_starts_itself_says_why_it_is_missing() {
-        let own = |pid, dedicated: &str| SupervisorStatus {
+    fn explains_missing_supervisor() {
+        let status = |pid, dedicated: &str| SupervisorStatus {
             name: "shared-0".into(),
             dedicated: dedicated.into(),
             pid,
             reason: "no such key".into(),
             ..SupervisorStatus::default()
         };
-        assert!(why_no_supervisor(&[own(0, "a")]).contains("start one"), "that one is another workload's");
-        assert!(why_no_supervisor(&[own(0, "")]).ends_with("does not run: no such key"));
-        assert!(why_no_supervisor(&[own(7, "")]).contains("not taken its endpoints yet"));
+        assert!(describe_missing_supervisor(&[status(0, "a")]).contains("start one"), "that one is another workload's");
+        assert!(describe_missing_supervisor(&[status(0, "")]).ends_with("does not run: no such key"));
+        assert!(describe_missing_supervisor(&[status(7, "")]).contains("not taken its endpoints yet"));
     }
 }

@@ -7,7 +7,7 @@ use crate::guest::GuestError;
 /// What a pod fails of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Failure {
+pub enum FailureReason {
     /// The placement has mistakes; all of them are in the message.
     InvalidSpec,
     /// No profile of system calls is in force for its image, and it must have one.
@@ -28,7 +28,7 @@ pub enum Failure {
     HealthCheckFailed,
 }
 
-impl Failure {
+impl FailureReason {
     /// All of them.
     pub const ALL: [Self; 9] = [
         Self::InvalidSpec,
@@ -59,10 +59,10 @@ impl Failure {
     }
 
     /// What kept a pod from booting.
-    pub(crate) fn of_boot(error: &anyhow::Error) -> Self {
+    pub(crate) fn from_boot_error(error: &anyhow::Error) -> Self {
         match error.downcast_ref() {
             Some(GuestError::Placement(_)) => Self::InvalidSpec,
-            _ if error.is::<NoProfile>() => Self::SyscallProfileMissing,
+            _ if error.is::<MissingProfileError>() => Self::SyscallProfileMissing,
             _ => Self::VmBootFailed,
         }
     }
@@ -71,17 +71,17 @@ impl Failure {
 /// The node's syscall supervisor would not let the app run.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct NoProfile(pub(crate) String);
+pub(crate) struct MissingProfileError(pub(crate) String);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_failure_has_one_name_everywhere_and_stands_in_the_reference() {
+    fn reason_codes_match_serde_and_docs() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
         let page = std::fs::read_to_string(page).expect("the page is there");
-        for failure in Failure::ALL {
+        for failure in FailureReason::ALL {
             let name = failure.as_str();
             assert_eq!(serde_json::to_value(failure).expect("a text"), name);
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");
@@ -89,11 +89,11 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_profile_is_told_from_a_guest_that_does_not_start() {
-        let error = anyhow::Error::new(NoProfile("no profile".to_owned()));
-        assert_eq!(Failure::of_boot(&error), Failure::SyscallProfileMissing);
+    fn classifies_boot_errors() {
+        let error = anyhow::Error::new(MissingProfileError("no profile".to_owned()));
+        assert_eq!(FailureReason::from_boot_error(&error), FailureReason::SyscallProfileMissing);
         let error = anyhow::Error::new(GuestError::Placement("no command".to_owned()));
-        assert_eq!(Failure::of_boot(&error), Failure::InvalidSpec);
-        assert_eq!(Failure::of_boot(&anyhow::Error::msg("no qemu")), Failure::VmBootFailed);
+        assert_eq!(FailureReason::from_boot_error(&error), FailureReason::InvalidSpec);
+        assert_eq!(FailureReason::from_boot_error(&anyhow::Error::msg("no qemu")), FailureReason::VmBootFailed);
     }
 }

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 /// Events kept.
-const KEPT: usize = 1000;
+const MAX_EVENTS: usize = 1000;
 
 /// A step in the life of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,12 +83,12 @@ pub struct History {
 
 impl History {
     /// Adds an event, and logs it.
-    pub fn add(&self, pod_uid: &str, generation: u64, step: Step, detail: impl Into<String>) {
+    pub fn record(&self, pod_uid: &str, generation: u64, step: Step, detail: impl Into<String>) {
         let detail = detail.into();
         tracing::info!(pod = pod_uid, generation, step = ?step, detail, "pod");
         let event = Event { at_ms: now_ms(), pod_uid: pod_uid.to_owned(), generation, step, detail };
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        if events.len() == KEPT {
+        if events.len() == MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(event);
@@ -96,7 +96,7 @@ impl History {
 
     /// All kept events, oldest first.
     #[must_use]
-    pub fn all(&self) -> Vec<Event> {
+    pub fn events(&self) -> Vec<Event> {
         self.events.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 }

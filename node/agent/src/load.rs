@@ -6,16 +6,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::libc::O_NONBLOCK;
-use nova_daemon::report::Problem;
+use nova_daemon::report::Diagnostic;
 use nova_model::Backend;
 use serde_json::Value;
 
 use crate::placement::Placement;
 
 /// File name of the hybrid socket when a placement names none.
-const SOCKET_FILE: &str = "v.sock";
+const DEFAULT_SOCKET_FILE: &str = "v.sock";
 /// The parser refuses a text that is not even this long.
-const LONGEST: u64 = 16 * 1024 * 1024;
+const MAX_FILE_SIZE: u64 = 16 * 1024 * 1024;
 
 /// Reads the placements for `node`: those that name it, or no node. Where the file names no trust domain, `trust_domain` counts, or that
 /// of the dev identity source.
@@ -27,14 +27,14 @@ pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Resu
     let bytes = read(path).map_err(|error| {
         vec![format!("{file}: cannot read it: {error} (remedy: name a readable file with --placements)")]
     })?;
-    let text = nova_daemon::report::text(&file, &bytes).map_err(|report| vec![report.to_string()])?;
-    placements(&file, text, node, trust_domain).map_err(words)
+    let text = nova_daemon::report::decode_utf8(&file, &bytes).map_err(|report| vec![report.to_string()])?;
+    parse_placements(&file, text, node, trust_domain).map_err(to_strings)
 }
 
 /// Tells whoever started us what is wrong with the file.
-pub(crate) fn tell_mistakes(mistakes: &[String], consequence: &str) {
+pub(crate) fn print_diagnostics(diagnostics: &[String], consequence: &str) {
     // Who started us may not listen any more.
-    let _ = writeln!(io::stderr(), "{}\n{} mistakes, {consequence}", mistakes.join("\n"), mistakes.len());
+    let _ = writeln!(io::stderr(), "{}\n{} mistakes, {consequence}", diagnostics.join("\n"), diagnostics.len());
 }
 
 /// A pipe or a device in its place would keep the agent from everything else.
@@ -44,7 +44,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     if !file.metadata()?.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
-    file.take(LONGEST).read_to_end(&mut bytes)?;
+    file.take(MAX_FILE_SIZE).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -53,56 +53,56 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// As [`load`].
 pub fn parse(file: &str, text: &str, node: Option<&str>) -> Result<Vec<Placement>, Vec<String>> {
-    placements(file, text, node, None).map_err(words)
+    parse_placements(file, text, node, None).map_err(to_strings)
 }
 
-fn words(problems: Vec<Problem>) -> Vec<String> {
-    problems.into_iter().map(|problem| problem.to_string()).collect()
+fn to_strings(diagnostics: Vec<Diagnostic>) -> Vec<String> {
+    diagnostics.into_iter().map(|diagnostic| diagnostic.to_string()).collect()
 }
 
 /// As [`load`] for a text, with the place of each mistake for programs.
-pub(crate) fn placements(
+pub(crate) fn parse_placements(
     file: &str,
     text: &str,
     node: Option<&str>,
     trust_domain: Option<&str>,
-) -> Result<Vec<Placement>, Vec<Problem>> {
+) -> Result<Vec<Placement>, Vec<Diagnostic>> {
     let trust_domain = trust_domain.unwrap_or(nova_model::DEV_TRUST_DOMAIN);
-    let table = nova_model::parse_in(file, text, trust_domain).map_err(|report| report.problems)?;
+    let table = nova_model::parse_with_trust_domain(file, text, trust_domain).map_err(|report| report.problems)?;
     let mut placements = Vec::new();
-    let mut mistakes = Vec::new();
+    let mut diagnostics = Vec::new();
     for row in &table.endpoints {
         if row.node.is_some() && node.is_some() && row.node.as_deref() != node {
             continue;
         }
-        match placement(file, row) {
+        match convert_row(file, row) {
             Ok(placement) => placements.push(placement),
-            Err(mistake) => mistakes.push(mistake),
+            Err(diagnostic) => diagnostics.push(diagnostic),
         }
     }
-    if mistakes.is_empty() { Ok(placements) } else { Err(mistakes) }
+    if diagnostics.is_empty() { Ok(placements) } else { Err(diagnostics) }
 }
 
 /// Reads what [`Placement::written`] has made.
-pub(crate) fn read_back(written: &Value) -> Result<Placement, String> {
-    let mut placements = parse("state", &written.to_string(), None).map_err(|mistakes| mistakes.join("; "))?;
+pub(crate) fn from_stored(stored: &Value) -> Result<Placement, String> {
+    let mut placements = parse("state", &stored.to_string(), None).map_err(|diagnostics| diagnostics.join("; "))?;
     placements.pop().ok_or_else(|| "it has no pod".to_owned())
 }
 
-fn placement(file: &str, row: &nova_model::Placement) -> Result<Placement, Problem> {
+fn convert_row(file: &str, row: &nova_model::Placement) -> Result<Placement, Diagnostic> {
     if row.endpoint.other_ip.is_some() {
         let message = "nova-agent gives its guests one address each";
-        return Err(cannot(file, row, message, "remove additional_ips"));
+        return Err(row_diagnostic(file, row, message, "remove additional_ips"));
     }
     let guest = row.launch.clone().unwrap_or_default();
     if guest.is_container && row.endpoint.image.is_some() {
         let message = "image asks for a profile of system calls, and nobody decides those of a container here";
-        return Err(cannot(file, row, message, "remove image, or write runtime_class: nova-runtime under guest"));
+        return Err(row_diagnostic(file, row, message, "remove image, or write runtime_class: nova-runtime under guest"));
     }
     let (socket_file, half_close) = match &row.backend {
-        None => (SOCKET_FILE.to_owned(), false),
+        None => (DEFAULT_SOCKET_FILE.to_owned(), false),
         Some(Backend::Hybrid { file, half_close, .. }) => (file.clone(), *half_close),
-        Some(_) => return Err(wrong_backend(file, row)),
+        Some(_) => return Err(unsupported_backend(file, row)),
     };
     Ok(Placement {
         endpoint: row.endpoint.clone(),
@@ -115,16 +115,16 @@ fn placement(file: &str, row: &nova_model::Placement) -> Result<Placement, Probl
     })
 }
 
-fn wrong_backend(file: &str, row: &nova_model::Placement) -> Problem {
+fn unsupported_backend(file: &str, row: &nova_model::Placement) -> Diagnostic {
     let message = "nova-agent starts its guests behind a hybrid socket and cannot serve another backend";
-    cannot(file, row, message, "remove backend, or write hybrid: {file: v.sock}")
+    row_diagnostic(file, row, message, "remove backend, or write hybrid: {file: v.sock}")
 }
 
-fn cannot(file: &str, row: &nova_model::Placement, message: &str, remedy: &str) -> Problem {
-    Problem {
+fn row_diagnostic(file: &str, row: &nova_model::Placement, message: &str, remedy: &str) -> Diagnostic {
+    Diagnostic {
         file: file.to_owned(),
-        line: row.at.line,
-        column: row.at.column,
+        line: row.position.line,
+        column: row.position.column,
         subject: format!("endpoint {}", row.endpoint.workload.id),
         message: message.to_owned(),
         remedy: remedy.to_owned(),
@@ -135,7 +135,7 @@ fn cannot(file: &str, row: &nova_model::Placement, message: &str, remedy: &str) 
 mod tests {
     use super::*;
 
-    const GOOD: &str = "\
+    const VALID: &str = "\
 endpoints:
   - workload_id: service-a
     tenant: t
@@ -146,7 +146,7 @@ endpoints:
 ";
 
     #[test]
-    fn what_is_written_down_of_a_placement_is_read_back_as_it_was() {
+    fn stored_placement_round_trips() {
         let all = "\
 trust_domain: prod.example
 endpoints:
@@ -172,50 +172,50 @@ endpoints:
     backend: {hybrid: {file: other.sock, half_close: true}}
     guest: {image: lab, command: [/nova/nova-lab, 'a \"word\": 1'], memory_mib: 512, env: {NUMBER: 1, GREETING: 'ü: {'}}
 ";
-        for text in [all, GOOD, &GOOD.replace("    guest: {command: [/nova/nova-lab, app]}\n", "")] {
+        for text in [all, VALID, &VALID.replace("    guest: {command: [/nova/nova-lab, app]}\n", "")] {
             let placement = parse("p.yaml", text, None).expect("good").remove(0);
-            assert_eq!(read_back(&placement.written()), Ok(placement));
+            assert_eq!(from_stored(&placement.to_json()), Ok(placement));
         }
     }
 
     #[test]
-    fn every_mistake_is_named_with_file_line_column_and_remedy() {
-        let bad = GOOD.replace("tenant: t", "tenant: T").replace("port: 443", "port: 70000");
-        let mistakes = parse("p.yaml", &bad, None).expect_err("two mistakes");
-        assert_eq!(mistakes.len(), 2, "{mistakes:#?}");
-        assert!(mistakes[0].starts_with("p.yaml:3:") && mistakes[1].starts_with("p.yaml:6:"), "{mistakes:#?}");
-        assert!(mistakes.iter().all(|mistake| mistake.contains("remedy: ")));
+    fn reports_location_and_remedy() {
+        let invalid = VALID.replace("tenant: t", "tenant: T").replace("port: 443", "port: 70000");
+        let diagnostics = parse("p.yaml", &invalid, None).expect_err("two mistakes");
+        assert_eq!(diagnostics.len(), 2, "{diagnostics:#?}");
+        assert!(diagnostics[0].starts_with("p.yaml:3:") && diagnostics[1].starts_with("p.yaml:6:"), "{diagnostics:#?}");
+        assert!(diagnostics.iter().all(|diagnostic| diagnostic.contains("remedy: ")));
     }
 
     #[test]
-    fn a_backend_that_this_agent_cannot_serve_is_a_mistake() {
-        let bad = GOOD.replace("    guest:", "    backend: {vsock_cid: 42}\n    guest:");
-        let mistakes = parse("p.yaml", &bad, None).expect_err("a mistake");
+    fn rejects_unsupported_backend() {
+        let invalid = VALID.replace("    guest:", "    backend: {vsock_cid: 42}\n    guest:");
+        let diagnostics = parse("p.yaml", &invalid, None).expect_err("a mistake");
         assert!(
-            mistakes[0].starts_with("p.yaml:2:") && mistakes[0].contains("hybrid: {file: v.sock}"),
-            "{mistakes:#?}"
+            diagnostics[0].starts_with("p.yaml:2:") && diagnostics[0].contains("hybrid: {file: v.sock}"),
+            "{diagnostics:#?}"
         );
     }
 
     #[test]
-    fn a_placement_for_another_node_is_not_ours_and_one_without_a_node_is() {
-        let placed = GOOD.replace("    tenant: t", "    tenant: t\n    node: node-2");
-        assert_eq!(parse("p", &placed, Some("node-1")).expect("good").len(), 0);
-        assert_eq!(parse("p", &placed, Some("node-2")).expect("good").len(), 1);
-        let ours = parse("p", GOOD, Some("node-1")).expect("good");
-        assert_eq!(ours[0].endpoint.workload.dns_name(), "service-a.t.nova");
-        assert_eq!(ours[0].ingress(), [nova_model::PortTarget::Tcp(8080)]);
+    fn filters_placements_by_node() {
+        let parse_one = VALID.replace("    tenant: t", "    tenant: t\n    node: node-2");
+        assert_eq!(parse("p", &parse_one, Some("node-1")).expect("good").len(), 0);
+        assert_eq!(parse("p", &parse_one, Some("node-2")).expect("good").len(), 1);
+        let local = parse("p", VALID, Some("node-1")).expect("good");
+        assert_eq!(local[0].endpoint.workload.dns_name(), "service-a.t.nova");
+        assert_eq!(local[0].ingress_targets(), [nova_model::PortTarget::Tcp(8080)]);
     }
 
     #[test]
-    fn only_what_a_guest_learns_at_boot_needs_a_restart() {
-        let placed = |text: &str| parse("p", text, None).expect("good").remove(0);
-        let now = placed(GOOD);
-        assert!(!now.needs_restart(&placed(&GOOD.replace("port: 443", "port: 444"))));
-        assert!(!now.needs_restart(&placed(&format!("{GOOD}    state: pending\n"))));
-        assert!(now.needs_restart(&placed(&format!("{GOOD}    isolation: dedicated\n"))));
-        assert!(now.needs_restart(&placed(&GOOD.replace("target_port: 8080", "target_port: 8081"))));
-        assert!(now.needs_restart(&placed(&GOOD.replace("10.64.3.21", "10.64.3.22"))));
-        assert!(now.needs_restart(&placed(&GOOD.replace("nova-lab, app", "nova-lab, agent"))));
+    fn only_boot_time_changes_need_restart() {
+        let parse_one = |text: &str| parse("p", text, None).expect("good").remove(0);
+        let current = parse_one(VALID);
+        assert!(!current.needs_restart(&parse_one(&VALID.replace("port: 443", "port: 444"))));
+        assert!(!current.needs_restart(&parse_one(&format!("{VALID}    state: pending\n"))));
+        assert!(current.needs_restart(&parse_one(&format!("{VALID}    isolation: dedicated\n"))));
+        assert!(current.needs_restart(&parse_one(&VALID.replace("target_port: 8080", "target_port: 8081"))));
+        assert!(current.needs_restart(&parse_one(&VALID.replace("10.64.3.21", "10.64.3.22"))));
+        assert!(current.needs_restart(&parse_one(&VALID.replace("nova-lab, app", "nova-lab, agent"))));
     }
 }

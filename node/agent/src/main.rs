@@ -6,17 +6,17 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use nova_agent::admin::client::ask;
-use nova_agent::admin::{Request, show};
+use nova_agent::admin::client::send_request;
+use nova_agent::admin::{AdminRequest, show};
 use nova_agent::cli::{Cli, Command};
-use nova_agent::launch::{Launch, end_all_of};
+use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
 use nova_agent::{app, conform, load};
-use nova_alloc::{Allocator, wipe_blocks_of_this_thread};
+use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::terminal::print;
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: AccountingAllocator = AccountingAllocator;
 
 fn main() -> ExitCode {
     match dispatch(Cli::parse().command) {
@@ -32,31 +32,31 @@ fn main() -> ExitCode {
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Launch { launch } => return Launch::run(&launch),
-        Command::Vacate { user } => end_all_of(user)?,
+        Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
-            start_log();
+            init_logging();
             // Keys and credentials of dedicated pods pass through buffers of HTTP and gRPC, which nobody else wipes.
-            wipe_blocks_of_this_thread();
+            enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }
         Command::Mux { socket, guest, host_port } => {
-            start_log();
+            init_logging();
             runtime()?.block_on(Mux { socket, guest, host_ports: host_port }.run())?;
         }
         Command::Conform(options) => return runtime()?.block_on(conform::run(&options)),
         Command::Check { placements } => return check(&placements),
-        Command::Status { json, agent } => status(&agent.run_dir, json)?,
+        Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
             let phase = serde_json::from_value(phase.clone().into()).with_context(|| format!("no phase {phase}"))?;
             let timeout_ms = timeout.saturating_mul(1000);
-            ask(&agent.run_dir, &Request::Wait { phase, pod_uid: pod, timeout_ms })?;
+            send_request(&agent.run_dir, &AdminRequest::Wait { phase, pod_uid: pod, timeout_ms })?;
         }
-        Command::Drain { pod_uid, agent } => tell(&agent.run_dir, &Request::Drain { pod_uid }, "drained")?,
-        Command::Restart { pod_uid, agent } => tell(&agent.run_dir, &Request::Restart { pod_uid }, "restarted")?,
+        Command::Drain { pod_uid, agent } => send_and_print(&agent.run_dir, &AdminRequest::Drain { pod_uid }, "drained")?,
+        Command::Restart { pod_uid, agent } => send_and_print(&agent.run_dir, &AdminRequest::Restart { pod_uid }, "restarted")?,
         Command::Sandbox { pod_uid, sandbox, agent } => {
-            tell(&agent.run_dir, &Request::Sandbox { pod_uid, sandbox }, "may start its containers")?;
+            send_and_print(&agent.run_dir, &AdminRequest::Sandbox { pod_uid, sandbox }, "may start its containers")?;
         }
-        Command::Stop { agent } => tell(&agent.run_dir, &Request::Stop, "stopped")?,
+        Command::Stop { agent } => send_and_print(&agent.run_dir, &AdminRequest::Stop, "stopped")?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -66,37 +66,37 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")
 }
 
-fn start_log() {
+fn init_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
-    let colours = stderr().is_terminal();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
-    log.with_ansi(colours).with_target(false).init();
+    let use_color = stderr().is_terminal();
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
+    subscriber.with_ansi(use_color).with_target(false).init();
 }
 
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {
     match load::load(placements, None, None) {
-        Ok(placed) => {
-            print(&format!("{} placements, no mistakes\n", placed.len()))?;
+        Ok(loaded) => {
+            print(&format!("{} placements, no mistakes\n", loaded.len()))?;
             Ok(ExitCode::SUCCESS)
         }
-        Err(mistakes) => {
-            let _ = writeln!(stderr(), "{}", mistakes.join("\n"));
+        Err(diagnostics) => {
+            let _ = writeln!(stderr(), "{}", diagnostics.join("\n"));
             Ok(ExitCode::FAILURE)
         }
     }
 }
 
-fn status(run_dir: &Path, json: bool) -> anyhow::Result<()> {
-    let Some(status) = ask(run_dir, &Request::Status)?.status else { return Ok(()) };
-    let text = if json { serde_json::to_string(&status)? } else { show::text(&status) };
+fn print_status(run_dir: &Path, json: bool) -> anyhow::Result<()> {
+    let Some(status) = send_request(run_dir, &AdminRequest::Status)?.status else { return Ok(()) };
+    let text = if json { serde_json::to_string(&status)? } else { show::format_status(&status) };
     print(&(text + "\n"))?;
     Ok(())
 }
 
-fn tell(run_dir: &Path, request: &Request, done: &str) -> anyhow::Result<()> {
-    let text = match ask(run_dir, request)?.pod {
-        Some(pod) => format!("{} {done}, generation {}\n", pod.pod_uid, pod.generation),
-        None => format!("{done}\n"),
+fn send_and_print(run_dir: &Path, request: &AdminRequest, success_message: &str) -> anyhow::Result<()> {
+    let text = match send_request(run_dir, request)?.pod {
+        Some(pod) => format!("{} {success_message}, generation {}\n", pod.pod_uid, pod.generation),
+        None => format!("{success_message}\n"),
     };
     print(&text)?;
     Ok(())

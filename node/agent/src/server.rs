@@ -16,87 +16,87 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::refusals::{self, Refusals};
+use crate::refusals::{self, LogThrottle};
 use crate::sockets;
-use crate::table::{SessionId, Table};
+use crate::table::{SessionId, EndpointTable};
 
 /// A supervisor that does not introduce itself in this time is let go.
-const HELLO_DEADLINE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Updates handed to the transport and not yet sent; the long queue is the session's.
-const TRANSPORT_QUEUE: usize = 16;
+const TRANSPORT_QUEUE_LEN: usize = 16;
 /// How often a silent supervisor is asked whether it lives.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The service, for any kind of connection.
-pub(crate) type ControlServer = SupervisorControlServer<Service>;
+pub(crate) type ControlServer = SupervisorControlServer<ControlService>;
 
 /// Serves `table` on `listener` to shared supervisors that run as one of `uids`, until it is dropped.
-pub async fn serve(listener: UnixListener, uids: Vec<u32>, table: Arc<Table>) {
-    let server = control(table, String::new());
+pub async fn serve(listener: UnixListener, uids: Vec<u32>, table: Arc<EndpointTable>) {
+    let server = control_server(table, String::new());
     let remedy = "name this uid with --supervisor-uid if it is right";
-    sockets::serve(listener, uids, remedy, move |stream| connection(stream, server.clone())).await;
+    sockets::serve(listener, uids, remedy, move |stream| serve_connection(stream, server.clone())).await;
 }
 
 /// Serves `table` to the supervisors of one workload, or to shared ones when `dedicated` is empty.
-pub(crate) fn control(table: Arc<Table>, dedicated: String) -> ControlServer {
-    SupervisorControlServer::new(Service { table, dedicated, refusals: Arc::default() })
+pub(crate) fn control_server(table: Arc<EndpointTable>, dedicated: String) -> ControlServer {
+    SupervisorControlServer::new(ControlService { table, dedicated, log_throttle: Arc::default() })
 }
 
-async fn connection(stream: UnixStream, server: ControlServer) {
+async fn serve_connection(stream: UnixStream, server: ControlServer) {
     let service = TowerToHyperService::new(server);
-    let served = http2::Builder::new(TokioExecutor::new())
+    let result = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        .keep_alive_interval(Some(KEEP_ALIVE))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .initial_stream_window_size(nova_proto::control::STREAM_WINDOW)
         .initial_connection_window_size(nova_proto::control::CONNECTION_WINDOW)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    if let Err(error) = served {
+    if let Err(error) = result {
         tracing::debug!(%error, "control connection ended");
     }
 }
 
 /// The table, and whose supervisors may see it.
-pub(crate) struct Service {
-    table: Arc<Table>,
+pub(crate) struct ControlService {
+    table: Arc<EndpointTable>,
     dedicated: String,
-    refusals: Arc<Refusals>,
+    log_throttle: Arc<LogThrottle>,
 }
 
 #[tonic::async_trait]
-impl SupervisorControl for Service {
+impl SupervisorControl for ControlService {
     type SyncEndpointsStream = Pin<Box<dyn Stream<Item = Result<EndpointUpdate, Status>> + Send>>;
 
     async fn sync_endpoints(
         &self,
         request: Request<Streaming<SupervisorAck>>,
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
-        let (out, updates) = mpsc::channel(TRANSPORT_QUEUE);
-        let (table, dedicated, refusals) =
-            (Arc::clone(&self.table), self.dedicated.clone(), Arc::clone(&self.refusals));
+        let (update_tx, updates) = mpsc::channel(TRANSPORT_QUEUE_LEN);
+        let (table, dedicated, log_throttle) =
+            (Arc::clone(&self.table), self.dedicated.clone(), Arc::clone(&self.log_throttle));
         // The answer's head must not wait for the hello: a client may send it only after it has seen the head.
         tokio::spawn(async move {
-            if let Err(status) = session(&table, &dedicated, &refusals, request.into_inner(), &out).await {
-                let _ = out.send(Err(status)).await;
+            if let Err(status) = run_session(&table, &dedicated, &log_throttle, request.into_inner(), &update_tx).await {
+                let _ = update_tx.send(Err(status)).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(updates))))
     }
 }
 
-async fn session(
-    table: &Table,
+async fn run_session(
+    table: &EndpointTable,
     dedicated: &str,
-    refusals: &Refusals,
+    log_throttle: &LogThrottle,
     mut acks: Streaming<SupervisorAck>,
-    out: &mpsc::Sender<Result<EndpointUpdate, Status>>,
+    update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
-    let hello = first_hello(&mut acks).await?;
+    let hello = read_hello(&mut acks).await?;
     // The socket proves whose supervisor this is, not its word.
     if hello.dedicated_workload != dedicated {
-        if refusals.is_told() {
-            let asked = refusals::start_of(&hello.dedicated_workload);
-            tracing::warn!(asked, served = dedicated, "refused a supervisor on another one's socket");
+        if log_throttle.should_log() {
+            let requested = refusals::truncate_for_log(&hello.dedicated_workload);
+            tracing::warn!(requested, served = dedicated, "refused a supervisor on another one's socket");
         }
         return Err(Status::permission_denied("this socket is not for supervisors of that workload"));
     }
@@ -106,18 +106,18 @@ async fn session(
     }
     tracing::info!(instance = hello.instance, slot = hello.slot, "supervisor connected");
     let (id, mut updates) = table.join(hello);
-    let result = pump(table, id, &mut acks, &mut updates, out).await;
+    let result = pump(table, id, &mut acks, &mut updates, update_tx).await;
     table.leave(id);
     tracing::info!("supervisor disconnected");
     result
 }
 
 async fn pump(
-    table: &Table,
+    table: &EndpointTable,
     id: SessionId,
     acks: &mut Streaming<SupervisorAck>,
     updates: &mut mpsc::Receiver<EndpointUpdate>,
-    out: &mpsc::Sender<Result<EndpointUpdate, Status>>,
+    update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
     loop {
         tokio::select! {
@@ -125,31 +125,31 @@ async fn pump(
                 let Some(update) = update else {
                     return Err(Status::aborted("session ended: another one took the slot, or this one did not read"));
                 };
-                if out.send(Ok(update)).await.is_err() {
+                if update_tx.send(Ok(update)).await.is_err() {
                     return Ok(());
                 }
             }
             ack = acks.message() => match ack {
-                Ok(Some(ack)) => note(table, id, ack)?,
+                Ok(Some(ack)) => handle_ack(table, id, ack)?,
                 Ok(None) | Err(_) => return Ok(()),
             },
-            () = out.closed() => return Ok(()),
+            () = update_tx.closed() => return Ok(()),
         }
     }
 }
 
-fn note(table: &Table, id: SessionId, ack: SupervisorAck) -> Result<(), Status> {
+fn handle_ack(table: &EndpointTable, id: SessionId, ack: SupervisorAck) -> Result<(), Status> {
     match ack.kind {
         Some(Kind::Status(status)) => table.acknowledge(id, status),
-        Some(Kind::Applied(applied)) => table.applied(id, applied.revision),
+        Some(Kind::Applied(applied)) => table.record_applied(id, applied.revision),
         Some(Kind::Hello(_)) => return Err(Status::invalid_argument("a session has one hello")),
         None => return Err(Status::invalid_argument("an ack of a kind that this novalet does not know")),
     }
     Ok(())
 }
 
-async fn first_hello(acks: &mut Streaming<SupervisorAck>) -> Result<Hello, Status> {
-    let first = tokio::time::timeout(HELLO_DEADLINE, acks.message())
+async fn read_hello(acks: &mut Streaming<SupervisorAck>) -> Result<Hello, Status> {
+    let first = tokio::time::timeout(HELLO_TIMEOUT, acks.message())
         .await
         .map_err(|_| Status::deadline_exceeded("no hello"))??;
     match first.and_then(|ack| ack.kind) {

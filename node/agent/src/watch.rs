@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub struct FileWatch {
     path: PathBuf,
-    loaded: Option<Stamp>,
-    last: Option<Stamp>,
+    loaded: Option<FileStamp>,
+    last: Option<FileStamp>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     size: u64,
     modified: (i64, i64),
@@ -25,26 +25,26 @@ impl FileWatch {
     /// Counts the file as it is now as loaded.
     #[must_use]
     pub fn new(path: &Path) -> Self {
-        let now = stamp(path);
-        Self { path: path.to_path_buf(), loaded: now, last: now }
+        let current = stamp(path);
+        Self { path: path.to_path_buf(), loaded: current, last: current }
     }
 
     /// Whether the file should be loaded again: it differs from what was loaded, and two looks in a row saw the same, so
     /// that a half-written file is not taken for the whole one. A missing file changes nothing.
-    pub fn look(&mut self) -> bool {
-        let now = stamp(&self.path);
-        let settled = now.is_some() && now == self.last && now != self.loaded;
-        self.last = now;
+    pub fn poll(&mut self) -> bool {
+        let current = stamp(&self.path);
+        let settled = current.is_some() && current == self.last && current != self.loaded;
+        self.last = current;
         if settled {
-            self.loaded = now;
+            self.loaded = current;
         }
         settled
     }
 }
 
-fn stamp(path: &Path) -> Option<Stamp> {
+fn stamp(path: &Path) -> Option<FileStamp> {
     let meta = fs::metadata(path).ok()?;
-    Some(Stamp {
+    Some(FileStamp {
         inode: meta.ino(),
         size: meta.size(),
         modified: (meta.mtime(), meta.mtime_nsec()),
@@ -57,19 +57,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_missing_or_still_being_written_is_not_loaded() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("placements.yaml");
+    fn ignores_missing_or_changing_file() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("placements.yaml");
         fs::write(&path, "one").expect("written");
         let mut watch = FileWatch::new(&path);
-        assert!(!watch.look());
+        assert!(!watch.poll());
         fs::remove_file(&path).expect("removed");
-        assert!(!watch.look() && !watch.look());
+        assert!(!watch.poll() && !watch.poll());
         fs::write(&path, "").expect("written");
-        assert!(!watch.look(), "first sight");
+        assert!(!watch.poll(), "first sight");
         fs::write(&path, "two two").expect("written");
-        assert!(!watch.look(), "changed again");
-        assert!(watch.look(), "settled");
-        assert!(!watch.look(), "loaded once");
+        assert!(!watch.poll(), "changed again");
+        assert!(watch.poll(), "settled");
+        assert!(!watch.poll(), "loaded once");
     }
 }

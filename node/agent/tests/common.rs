@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_agent::admin::client::{ClientError, ask};
-use nova_agent::admin::{Reply, Request, Status};
+use nova_agent::admin::client::{ClientError, send_request};
+use nova_agent::admin::{AdminResponse, AdminRequest, NodeStatus};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
@@ -19,14 +19,14 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Longest wait for anything.
-pub const DEADLINE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Looks until `what` gives something.
-pub fn until<T>(name: &str, mut what: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + DEADLINE;
+pub fn until<T>(name: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(found) = what() {
-            return found;
+        if let Some(value) = probe() {
+            return value;
         }
         assert!(Instant::now() < deadline, "in time: {name}");
         std::thread::sleep(Duration::from_millis(10));
@@ -44,32 +44,32 @@ pub fn write_program(path: &Path, text: &str) {
 }
 
 /// One placement of the file.
-pub fn placement(pod: &str, ip: &str, more: &str) -> String {
+pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
     format!(
         "  - workload_id: {pod}\n    tenant: t\n    pod_uid: {pod}\n    workload_ip: {ip}\n    drain_timeout_ms: 300\n    \
          ports: [{{name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}}]\n    \
-         guest: {{command: [/nova/nova-lab, app]}}\n{more}"
+         guest: {{command: [/nova/nova-lab, app]}}\n{extra}"
     )
 }
 
 /// A running agent in a folder of its own. Dropping it kills it.
 pub struct Agent {
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
     pub child: Child,
 }
 
 impl Agent {
     /// Starts with `placements` (the list's items) and `more` arguments, without guests unless those say otherwise.
-    pub fn start(placements: &str, more: &[&str]) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        Self::start_with(folder, &[], placements, more)
+    pub fn start(placements: &str, extra: &[&str]) -> Self {
+        let dir = tempfile::tempdir().expect("a folder");
+        Self::start_with(dir, &[], placements, extra)
     }
 
     /// As [`Self::start`], in `folder` and through `wrapper` (a program that runs its arguments).
-    pub fn start_with(folder: tempfile::TempDir, wrapper: &[&str], placements: &str, more: &[&str]) -> Self {
-        std::fs::write(folder.path().join("placements.yaml"), format!("endpoints:\n{placements}")).expect("written");
-        let child = Self::spawn(folder.path(), wrapper, more);
-        Self { folder, child }
+    pub fn start_with(dir: tempfile::TempDir, wrapper: &[&str], placements: &str, extra: &[&str]) -> Self {
+        std::fs::write(dir.path().join("placements.yaml"), format!("endpoints:\n{placements}")).expect("written");
+        let child = Self::spawn(dir.path(), wrapper, extra);
+        Self { dir, child }
     }
 
     /// Kills the agent, as a crash does.
@@ -79,57 +79,57 @@ impl Agent {
     }
 
     /// Starts the next agent where one was killed or has ended.
-    pub fn start_again(&mut self, wrapper: &[&str], more: &[&str]) {
-        self.child = Self::spawn(self.folder.path(), wrapper, more);
+    pub fn respawn(&mut self, wrapper: &[&str], extra: &[&str]) {
+        self.child = Self::spawn(self.dir.path(), wrapper, extra);
     }
 
-    fn spawn(folder: &Path, wrapper: &[&str], more: &[&str]) -> Child {
-        let path = |name: &str| folder.join(name).display().to_string();
-        let mut words: Vec<String> = wrapper.iter().map(|word| (*word).to_owned()).collect();
-        words.extend([env!("CARGO_BIN_EXE_nova-agent").to_owned(), "run".into()]);
-        words.extend(["--placements".into(), path("placements.yaml"), "--control-socket".into(), path("control.sock")]);
-        words.extend(["--guest-root".into(), path("guests"), "--run-dir".into(), path("run")]);
-        words.extend(["--drain-margin-ms".into(), "200".into()]);
-        words.extend(more.iter().map(|word| (*word).to_owned()));
-        for usual in [["--guests", "none"], ["--ip-cooldown-ms", "300"]] {
-            if !more.contains(&usual[0]) {
-                words.extend(usual.map(String::from));
+    fn spawn(dir: &Path, wrapper: &[&str], extra: &[&str]) -> Child {
+        let path = |name: &str| dir.join(name).display().to_string();
+        let mut argv: Vec<String> = wrapper.iter().map(|arg| (*arg).to_owned()).collect();
+        argv.extend([env!("CARGO_BIN_EXE_nova-agent").to_owned(), "run".into()]);
+        argv.extend(["--placements".into(), path("placements.yaml"), "--control-socket".into(), path("control.sock")]);
+        argv.extend(["--guest-root".into(), path("guests"), "--run-dir".into(), path("run")]);
+        argv.extend(["--drain-margin-ms".into(), "200".into()]);
+        argv.extend(extra.iter().map(|arg| (*arg).to_owned()));
+        for default_arg in [["--guests", "none"], ["--ip-cooldown-ms", "300"]] {
+            if !extra.contains(&default_arg[0]) {
+                argv.extend(default_arg.map(String::from));
             }
         }
-        let (program, args) = words.split_first().expect("a program");
+        let (program, args) = argv.split_first().expect("a program");
         let mut command = Command::new(program);
-        command.args(args).env("NOVA_TEST_MARK", folder).stdin(Stdio::null()).stderr(Stdio::piped());
+        command.args(args).env("NOVA_TEST_MARK", dir).stdin(Stdio::null()).stderr(Stdio::piped());
         command.spawn().expect("starts")
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    pub fn write(&self, placements: &str) {
+    pub fn write_placements(&self, placements: &str) {
         // As an editor does it: the new file takes the old one's place.
-        let new = self.path("placements.new");
-        std::fs::write(&new, format!("endpoints:\n{placements}")).expect("written");
-        std::fs::rename(new, self.path("placements.yaml")).expect("renamed");
+        let temp_path = self.path("placements.new");
+        std::fs::write(&temp_path, format!("endpoints:\n{placements}")).expect("written");
+        std::fs::rename(temp_path, self.path("placements.yaml")).expect("renamed");
     }
 
-    pub fn ask(&self, request: &Request) -> Result<Reply, ClientError> {
-        until("the agent answers", || match ask(&self.path("run"), request) {
+    pub fn admin_request(&self, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
+        until("the agent answers", || match send_request(&self.path("run"), request) {
             Err(ClientError::NotRunning { .. }) => None,
-            answer => Some(answer),
+            result => Some(result),
         })
     }
 
-    pub fn status(&self) -> Status {
-        self.ask(&Request::Status).expect("answers").status.expect("a status")
+    pub fn status(&self) -> NodeStatus {
+        self.admin_request(&AdminRequest::Status).expect("answers").status.expect("a status")
     }
 
     /// As [`Self::until`], for tests whose supervisor must go on talking meanwhile.
-    pub async fn eventually(&self, name: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-        let deadline = Instant::now() + DEADLINE;
+    pub async fn eventually(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let status = self.status();
-            if wanted(&status) {
+            if predicate(&status) {
                 return status;
             }
             assert!(Instant::now() < deadline, "{name}; last seen: {status:#?}");
@@ -138,11 +138,11 @@ impl Agent {
     }
 
     /// Looks until the status is as `wanted`.
-    pub fn until(&self, name: &str, wanted: impl Fn(&Status) -> bool) -> Status {
-        let deadline = Instant::now() + DEADLINE;
+    pub fn until(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let status = self.status();
-            if wanted(&status) {
+            if predicate(&status) {
                 return status;
             }
             assert!(Instant::now() < deadline, "{name}; last seen: {status:#?}");
@@ -156,38 +156,38 @@ impl Drop for Agent {
         let _ = self.child.kill();
         let _ = self.child.wait();
         // A test that fails must not leave what outlives the agent.
-        for pid in left(self.folder.path()) {
+        for pid in leftover_pids(self.dir.path()) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
 }
 
 /// Processes that have the folder on their command line: guests, muxers, supervisors and launchers all do.
-pub fn left(folder: &Path) -> Vec<i32> {
-    let name = folder.display().to_string().into_bytes();
+pub fn leftover_pids(dir: &Path) -> Vec<i32> {
+    let name = dir.display().to_string().into_bytes();
     let processes = fs::read_dir("/proc").expect("proc").flatten();
-    let named = processes.filter_map(|entry| {
+    let matching = processes.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
-        let line = fs::read(entry.path().join("cmdline")).ok()?;
-        line.windows(name.len()).any(|window| window == name).then_some(pid)
+        let cmdline = fs::read(entry.path().join("cmdline")).ok()?;
+        cmdline.windows(name.len()).any(|window| window == name).then_some(pid)
     });
-    named.collect()
+    matching.collect()
 }
 
 /// A supervisor whose answers the test decides.
-pub struct Supervisor {
+pub struct MockSupervisor {
     acks: mpsc::Sender<SupervisorAck>,
     updates: tonic::Streaming<EndpointUpdate>,
 }
 
-impl Supervisor {
+impl MockSupervisor {
     pub async fn connect(socket: &Path, slot: u32) -> Self {
         let hello = Hello { instance: format!("test-{slot}"), slot, ..Hello::default() };
         Self::connect_with(socket, Kind::Hello(hello)).await.expect("accepted")
     }
 
     pub async fn connect_with(socket: &Path, first: Kind) -> Result<Self, tonic::Status> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         let channel = loop {
             let endpoint = tonic::transport::Endpoint::try_from(format!("unix://{}", socket.display())).expect("a uri");
             match endpoint.connect().await {
@@ -203,7 +203,7 @@ impl Supervisor {
     }
 
     pub async fn try_next(&mut self) -> Result<EndpointUpdate, tonic::Status> {
-        let update = tokio::time::timeout(DEADLINE, self.updates.message()).await.expect("an update in time");
+        let update = tokio::time::timeout(TEST_TIMEOUT, self.updates.message()).await.expect("an update in time");
         update.map(|update| update.expect("an update, not the end"))
     }
 
@@ -212,7 +212,7 @@ impl Supervisor {
     }
 
     /// The next update, which must be an upsert.
-    pub async fn upsert(&mut self) -> Endpoint {
+    pub async fn next_upsert(&mut self) -> Endpoint {
         match self.next().await.op {
             Some(Op::Upsert(endpoint)) => endpoint,
             other => panic!("an upsert, not {other:?}"),
@@ -223,7 +223,7 @@ impl Supervisor {
     pub async fn first_endpoint(&mut self) -> Endpoint {
         match self.next().await.op {
             Some(Op::Snapshot(mut snapshot)) if !snapshot.endpoints.is_empty() => snapshot.endpoints.remove(0),
-            _ => self.upsert().await,
+            _ => self.next_upsert().await,
         }
     }
 

@@ -2,8 +2,8 @@
 
 use std::process::{Child, Command, Stdio};
 
-use nova_agent::admin::{Request, Status as NodeStatus};
-use nova_agent::conform::{self, ConformOptions, Outcome, Play, Rule};
+use nova_agent::admin::{AdminRequest, NodeStatus as NodeStatus};
+use nova_agent::conform::{self, ConformOptions, Outcome, Scenario, Rule};
 use nova_agent::pods::Phase;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::endpoint_update::Op;
@@ -18,9 +18,9 @@ use tonic::{Request as Call, Response, Status, Streaming};
 use crate::common::{Agent, placement};
 
 /// A program that ends with the test.
-struct Program(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Program {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -28,14 +28,14 @@ impl Drop for Program {
 }
 
 fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
-    status.pods.iter().any(|known| {
-        let known = &known.status;
-        (known.pod_uid.as_str(), known.generation, known.phase) == (pod, generation, Phase::Running)
+    status.pods.iter().any(|entry| {
+        let entry = &entry.status;
+        (entry.pod_uid.as_str(), entry.generation, entry.phase) == (pod, generation, Phase::Running)
     })
 }
 
 #[test]
-fn the_reference_agent_keeps_every_rule_through_reconnects_restarts_and_another_pod_on_the_same_address() {
+fn node_agent_passes_all_rules() {
     // Its removal waits for DRAINED, however late that is here.
     let a = placement("a", "10.64.3.21", "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
     let agent = Agent::start(&a, &[]);
@@ -44,30 +44,30 @@ fn the_reference_agent_keeps_every_rule_through_reconnects_restarts_and_another_
     command.args(["conform", "--json", "--complete", "--seconds", "240", "--control-socket"]);
     // How long an address rests is measured where it is read, which may be late here; a unit test has a clock of its own.
     command.arg(agent.path("control.sock")).args(["--cooldown-ms", "0"]);
-    let mut conform = Program(command.stdout(Stdio::piped()).spawn().expect("starts"));
+    let mut conform = KillOnDrop(command.stdout(Stdio::piped()).spawn().expect("starts"));
     // The fourth connection is the last thing that it plays: slots 0 and 1, slot 0 again, and once more after its end.
     agent.until("everything is played", |status| {
         let is_last = status.slots.iter().any(|slot| slot.live && slot.instance == "conform-4");
         is_last && status.slots.iter().all(|slot| slot.live) && is_running(status, "a", 1)
     });
-    agent.ask(&Request::Restart { pod_uid: "a".into() }).expect("restarted");
+    agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).expect("restarted");
     agent.until("it runs again", |status| is_running(status, "a", 2));
-    agent.write(&placement("b", "10.64.3.21", ""));
+    agent.write_placements(&placement("b", "10.64.3.21", ""));
     let report: Value = serde_json::from_reader(conform.0.stdout.take().expect("a pipe")).expect("one JSON object");
     assert!(conform.0.wait().expect("it ends").success(), "{report:#}");
     assert_eq!(report["rules"].as_array().map(Vec::len), Some(Rule::ALL.len()));
 }
 
 /// Says the same to every supervisor, whatever that answers.
-struct Broken(Vec<EndpointUpdate>);
+struct ScriptedAgent(Vec<EndpointUpdate>);
 
 #[tonic::async_trait]
-impl SupervisorControl for Broken {
+impl SupervisorControl for ScriptedAgent {
     type SyncEndpointsStream = ReceiverStream<Result<EndpointUpdate, Status>>;
 
     async fn sync_endpoints(
         &self,
-        call: Call<Streaming<SupervisorAck>>,
+        request: Call<Streaming<SupervisorAck>>,
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (sender, updates) = mpsc::channel(self.0.len().max(1));
         for update in &self.0 {
@@ -75,7 +75,7 @@ impl SupervisorControl for Broken {
         }
         tokio::spawn(async move {
             // Both directions stay open.
-            let _acks = call.into_inner();
+            let _acks = request.into_inner();
             sender.closed().await;
         });
         Ok(Response::new(ReceiverStream::new(updates)))
@@ -98,51 +98,51 @@ fn pod(generation: u64, state: State) -> Endpoint {
 }
 
 /// The rules that an agent breaks which says `ops` and nothing else.
-async fn broken(ops: Vec<Op>) -> Vec<Rule> {
-    let folder = tempfile::tempdir().expect("a folder");
-    let socket = folder.path().join("control.sock");
+async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
+    let dir = tempfile::tempdir().expect("a folder");
+    let socket = dir.path().join("control.sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("binds"));
     let update = |(revision, op)| EndpointUpdate { op: Some(op), revision, epoch: 1, live_slots: 1 };
-    let agent = SupervisorControlServer::new(Broken((1..).zip(ops).map(update).collect()));
+    let agent = SupervisorControlServer::new(ScriptedAgent((1..).zip(ops).map(update).collect()));
     let server =
         tokio::spawn(async move { tonic::transport::Server::builder().serve_with_incoming(agent, incoming).await });
     let options = ConformOptions {
         control_socket: socket,
         agent_uid: None,
         dedicated: String::new(),
-        play: vec![Play::NeverHealthy],
+        play: vec![Scenario::NeverHealthy],
         cooldown_ms: 1000,
         seconds: 120,
         fail_fast: true,
         complete: false,
         json: false,
     };
-    let report = conform::watch(&options).await.expect("it answers");
+    let report = conform::check_agent(&options).await.expect("it answers");
     server.abort();
     assert!(!report.ok, "{report:?}");
     report.rules.iter().filter(|verdict| verdict.outcome == Outcome::Broken).map(|verdict| verdict.rule).collect()
 }
 
 #[tokio::test]
-async fn an_agent_that_is_broken_on_purpose_is_found_out() {
-    let all = |endpoints| Op::Snapshot(Snapshot { endpoints });
+async fn detects_nonconforming_agent() {
+    let snapshot = |endpoints| Op::Snapshot(Snapshot { endpoints });
     let (pending, ready) = (pod(1, State::Pending), pod(1, State::Ready));
     let remove = Op::Remove(EndpointKey { pod_uid: "a".into(), generation: 1 });
     for (ops, rule) in [
-        (vec![all(vec![pending.clone()]), Op::Upsert(ready)], Rule::ReadyAfterHealthy),
+        (vec![snapshot(vec![pending.clone()]), Op::Upsert(ready)], Rule::ReadyAfterHealthy),
         (vec![Op::Upsert(pending.clone())], Rule::SnapshotFirst),
-        (vec![all(vec![pending.clone()]), remove], Rule::DrainingFirst),
-        (vec![all(vec![pending.clone()]), Op::Upsert(pod(2, State::Pending))], Rule::FreshTokens),
-        (vec![all(vec![pending.clone()]), Op::Upsert(pending)], Rule::NothingTwice),
+        (vec![snapshot(vec![pending.clone()]), remove], Rule::DrainingFirst),
+        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pod(2, State::Pending))], Rule::FreshTokens),
+        (vec![snapshot(vec![pending.clone()]), Op::Upsert(pending)], Rule::NothingTwice),
     ] {
-        assert_eq!(broken(ops).await, [rule]);
+        assert_eq!(violated_rules(ops).await, [rule]);
     }
 }
 
 #[test]
-fn without_an_agent_there_is_no_report_but_what_to_do() {
+fn prints_remedy_when_agent_is_unreachable() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     let output = command.args(["conform", "--control-socket", "/nowhere/control.sock"]).output().expect("runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("--control-socket"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("--control-socket"), "{stderr}");
 }

@@ -3,50 +3,50 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use nova_agent::admin::Status;
+use nova_agent::admin::NodeStatus;
 use nova_agent::history::Step;
 use nova_proto::control::{Phase, State};
 
-use crate::common::{Agent, Supervisor, placement};
+use crate::common::{Agent, MockSupervisor, placement};
 
-const OPTIONS: [&str; 7] =
+const AGENT_ARGS: [&str; 7] =
     ["--keep", "--ovs-bridge", "br-wl", "--ovs-gateway-mac", "02:00:00:00:00:01", "--ovs-resolver", "10.64.99.53"];
 /// The switch takes everything, and has no flows to tell of.
-const SWITCH: &str = "#!/bin/sh\ncat > /dev/null\n";
-const WAY: &str = r#"#!/bin/sh
+const FAKE_OVS_OFCTL: &str = "#!/bin/sh\ncat > /dev/null\n";
+const FAKE_IP: &str = r#"#!/bin/sh
 case "$*" in
 *route*) echo '[{"gateway": "10.64.99.1", "prefsrc": "10.64.99.2", "dev": "up0"}]' ;;
 *) echo '[{"address": "02:00:00:00:00:02", "mtu": 1500}]' ;;
 esac
 "#;
 
-fn has(status: &Status, pod: &str, step: Step) -> bool {
+fn has_step(status: &NodeStatus, pod: &str, step: Step) -> bool {
     status.history.iter().any(|event| event.pod_uid == pod && event.step == step)
 }
 
 #[tokio::test]
-async fn flows_that_an_agent_before_has_added_go_with_a_pod_that_was_removed_meanwhile() {
-    let folder = tempfile::tempdir().expect("a folder");
-    for (program, text) in [("ovs-ofctl", SWITCH), ("ip", WAY)] {
-        let path = folder.path().join(program);
-        fs::write(&path, text).expect("written");
+async fn removes_flows_added_by_previous_agent() {
+    let dir = tempfile::tempdir().expect("a folder");
+    for (program, script) in [("ovs-ofctl", FAKE_OVS_OFCTL), ("ip", FAKE_IP)] {
+        let path = dir.path().join(program);
+        fs::write(&path, script).expect("written");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("its mode");
     }
-    let path = format!("PATH={}:{}", folder.path().display(), std::env::var("PATH").unwrap_or_default());
+    let path = format!("PATH={}:{}", dir.path().display(), std::env::var("PATH").unwrap_or_default());
     let wrapper = ["env", path.as_str()];
-    let mut agent = Agent::start_with(folder, &wrapper, &placement("a", "10.64.3.21", ""), &OPTIONS);
-    let mut supervisor = Supervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut agent = Agent::start_with(dir, &wrapper, &placement("a", "10.64.3.21", ""), &AGENT_ARGS);
+    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let endpoint = supervisor.first_endpoint().await;
     supervisor.ack(&endpoint, Phase::SvidReady).await;
-    agent.eventually("replies come in", |status| has(status, "a", Step::FlowsAdded)).await;
+    agent.eventually("replies come in", |status| has_step(status, "a", Step::FlowsAdded)).await;
 
     agent.kill();
-    agent.write(&placement("b", "10.64.3.22", ""));
-    agent.start_again(&wrapper, &OPTIONS);
-    let mut supervisor = Supervisor::connect(&agent.path("control.sock"), 0).await;
+    agent.write_placements(&placement("b", "10.64.3.22", ""));
+    agent.respawn(&wrapper, &AGENT_ARGS);
+    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let endpoint = supervisor.first_endpoint().await;
     assert_eq!((endpoint.pod_uid.as_str(), endpoint.state()), ("a", State::Draining));
-    agent.eventually("nobody new comes in", |status| has(status, "a", Step::FlowsLimited)).await;
+    agent.eventually("nobody new comes in", |status| has_step(status, "a", Step::FlowsLimited)).await;
     supervisor.ack(&endpoint, Phase::Drained).await;
-    agent.eventually("nothing is left", |status| has(status, "a", Step::FlowsRemoved)).await;
+    agent.eventually("nothing is left", |status| has_step(status, "a", Step::FlowsRemoved)).await;
 }

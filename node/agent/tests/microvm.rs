@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use nova_agent::pods::Phase;
 use nova_proto::link::{GUEST_PORT, hybrid_connect};
 
-use crate::common::{Agent, DEADLINE, placement, until};
+use crate::common::{Agent, TEST_TIMEOUT, placement, until};
 
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
@@ -26,7 +26,7 @@ fn publishes_socket_after_agent_restart() {
     agent.kill();
     assert!(agent.path("guests/a/v.sock.booting").exists(), "the guest was paused too late");
     kill(qemu, Signal::SIGCONT).expect("QEMU outlives the agent");
-    with_options(&["--keep"], |options| agent.start_again(&[], options));
+    with_options(&["--keep"], |options| agent.respawn(&[], options));
     assert_first_connection_succeeds(&agent);
     assert_eq!(qemu_pid(&agent), qemu, "the guest was replaced instead of adopted");
 }
@@ -64,7 +64,7 @@ fn qemu_pid(agent: &Agent) -> Pid {
 
 fn assert_first_connection_succeeds(agent: &Agent) {
     let mut stream = until("the hybrid socket exists", || UnixStream::connect(agent.path("guests/a/v.sock")).ok());
-    stream.set_read_timeout(Some(DEADLINE)).expect("a valid timeout");
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("a valid timeout");
     stream.write_all(hybrid_connect(GUEST_PORT).as_bytes()).expect("the socket appeared before the guest was ready");
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response).expect("the socket appeared before the guest was ready");

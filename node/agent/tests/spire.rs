@@ -15,84 +15,84 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status};
 
-type Answers<T> = ReceiverStream<Result<T, Status>>;
+type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// The agent, as the test sees it.
 #[derive(Clone, Default)]
-pub struct Spire(Arc<Mutex<State>>);
+pub struct FakeSpireAgent(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    asked: Vec<String>,
+    requests: Vec<String>,
     /// Streams of SVIDs, which stay open.
     svids: Vec<Sender<SubscribeToX509sviDsResponse>>,
     /// Streams of bundles, which do as well.
     bundles: Vec<Box<dyn Send>>,
 }
 
-impl Spire {
+impl FakeSpireAgent {
     pub fn start(socket: &Path) -> Self {
         let spire = Self::default();
         let incoming = UnixListenerStream::new(UnixListener::bind(socket).expect("the socket is free"));
         let service = DelegatedIdentityServer::new(spire.clone());
         tokio::spawn(async move {
-            let _ended = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
+            let _result = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
         });
         spire
     }
 
     /// The selectors of each call for an SVID.
-    pub fn asked(&self) -> Vec<String> {
-        self.0.lock().expect("no panic").asked.clone()
+    pub fn requests(&self) -> Vec<String> {
+        self.0.lock().expect("no panic").requests.clone()
     }
 
     /// Ends all streams of SVIDs.
-    pub async fn fail(&self, why: Status) {
+    pub async fn fail(&self, status: Status) {
         let streams = std::mem::take(&mut self.0.lock().expect("no panic").svids);
         for stream in streams {
-            stream.send(Err(why.clone())).await.expect("it is read");
+            stream.send(Err(status.clone())).await.expect("it is read");
         }
     }
 
-    fn note(&self, selectors: &[Selector]) -> String {
+    fn record_request(&self, selectors: &[Selector]) -> String {
         let texts: Vec<_> =
             selectors.iter().map(|selector| format!("{}:{}", selector.r#type, selector.value)).collect();
         let text = texts.join(" ");
-        self.0.lock().expect("no panic").asked.push(text.clone());
+        self.0.lock().expect("no panic").requests.push(text.clone());
         text
     }
 
-    fn bundles<T: Send + 'static>(&self, first: T) -> Response<Answers<T>> {
-        let (sender, answers) = answers(first);
+    fn bundle_response<T: Send + 'static>(&self, first: T) -> Response<ResponseStream<T>> {
+        let (sender, stream) = open_stream(first);
         self.0.lock().expect("no panic").bundles.push(Box::new(sender));
-        Response::new(answers)
+        Response::new(stream)
     }
 }
 
 /// A stream with one message, which goes on as long as its sender lives.
-fn answers<T>(first: T) -> (Sender<T>, Answers<T>) {
+fn open_stream<T>(first: T) -> (Sender<T>, ResponseStream<T>) {
     let (sender, receiver) = mpsc::channel(4);
     assert!(sender.try_send(Ok(first)).is_ok(), "there is room");
     (sender, ReceiverStream::new(receiver))
 }
 
 #[tonic::async_trait]
-impl DelegatedIdentity for Spire {
-    type SubscribeToX509SVIDsStream = Answers<SubscribeToX509sviDsResponse>;
-    type SubscribeToX509BundlesStream = Answers<SubscribeToX509BundlesResponse>;
-    type SubscribeToJWTBundlesStream = Answers<SubscribeToJwtBundlesResponse>;
+impl DelegatedIdentity for FakeSpireAgent {
+    type SubscribeToX509SVIDsStream = ResponseStream<SubscribeToX509sviDsResponse>;
+    type SubscribeToX509BundlesStream = ResponseStream<SubscribeToX509BundlesResponse>;
+    type SubscribeToJWTBundlesStream = ResponseStream<SubscribeToJwtBundlesResponse>;
 
     async fn subscribe_to_x509svi_ds(
         &self,
         request: Request<SubscribeToX509sviDsRequest>,
     ) -> Result<Response<Self::SubscribeToX509SVIDsStream>, Status> {
-        let asked = self.note(&request.into_inner().selectors);
-        let svid = X509SvidWithKey { x509_svid: None, x509_svid_key: format!("key of {asked}").into_bytes() };
-        let (sender, answers) =
-            answers(SubscribeToX509sviDsResponse { x509_svids: vec![svid], federates_with: Vec::new() });
+        let selectors = self.record_request(&request.into_inner().selectors);
+        let svid = X509SvidWithKey { x509_svid: None, x509_svid_key: format!("key of {selectors}").into_bytes() };
+        let (sender, stream) =
+            open_stream(SubscribeToX509sviDsResponse { x509_svids: vec![svid], federates_with: Vec::new() });
         self.0.lock().expect("no panic").svids.push(sender);
-        Ok(Response::new(answers))
+        Ok(Response::new(stream))
     }
 
     async fn subscribe_to_x509_bundles(
@@ -100,15 +100,15 @@ impl DelegatedIdentity for Spire {
         _: Request<SubscribeToX509BundlesRequest>,
     ) -> Result<Response<Self::SubscribeToX509BundlesStream>, Status> {
         let ca_certificates = [("spiffe://nova.test".to_owned(), b"roots".to_vec())].into();
-        Ok(self.bundles(SubscribeToX509BundlesResponse { ca_certificates }))
+        Ok(self.bundle_response(SubscribeToX509BundlesResponse { ca_certificates }))
     }
 
     async fn fetch_jwtsvi_ds(
         &self,
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
-        let asked = self.note(&request.into_inner().selectors);
-        let svid = JwtSvid { token: format!("token of {asked}"), ..JwtSvid::default() };
+        let selectors = self.record_request(&request.into_inner().selectors);
+        let svid = JwtSvid { token: format!("token of {selectors}"), ..JwtSvid::default() };
         Ok(Response::new(FetchJwtsviDsResponse { svids: vec![svid] }))
     }
 
@@ -117,6 +117,6 @@ impl DelegatedIdentity for Spire {
         _: Request<SubscribeToJwtBundlesRequest>,
     ) -> Result<Response<Self::SubscribeToJWTBundlesStream>, Status> {
         let bundles = [("spiffe://nova.test".to_owned(), b"keys".to_vec())].into();
-        Ok(self.bundles(SubscribeToJwtBundlesResponse { bundles }))
+        Ok(self.bundle_response(SubscribeToJwtBundlesResponse { bundles }))
     }
 }

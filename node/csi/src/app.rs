@@ -4,37 +4,37 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nova_daemon::causes;
-use nova_daemon::part::Parts;
-use nova_daemon::process::Ending;
+use nova_daemon::part::ComponentRegistry;
+use nova_daemon::process::ShutdownSignal;
 
 use crate::broker::{Broker, BrokerOptions, ClientIds};
-use crate::carrier::Carrier;
-use crate::mounts::Table;
-use crate::plugin::Plugin;
+use crate::carrier::VolumeProvisioner;
+use crate::mounts::MountTable;
+use crate::plugin::CsiPlugin;
 use crate::publish::Publisher;
 use crate::registration::Registrar;
 use crate::servers::Servers;
 use crate::socket;
-use crate::tally::Tally;
-use crate::turns::Turns;
+use crate::tally::DriverMetrics;
+use crate::turns::PodLocks;
 
 /// What the driver is told at its start.
 pub(crate) struct Config {
-    pub(crate) places: Places,
+    pub(crate) paths: SocketPaths,
     pub(crate) node: String,
-    pub(crate) carrier: Carrier,
+    pub(crate) provisioner: VolumeProvisioner,
     pub(crate) broker: BrokerOptions,
 }
 
 /// Where the driver and its kubelet meet: all of it follows from the kubelet's folder.
-pub(crate) struct Places {
+pub(crate) struct SocketPaths {
     pub(crate) kubelet: PathBuf,
     pub(crate) driver: String,
 }
 
-impl Places {
+impl SocketPaths {
     /// The socket of the driver.
-    pub(crate) fn calls(&self) -> PathBuf {
+    pub(crate) fn csi(&self) -> PathBuf {
         self.kubelet.join("plugins").join(&self.driver).join("csi.sock")
     }
 
@@ -44,52 +44,52 @@ impl Places {
     }
 
     /// The operator's socket.
-    pub(crate) fn operator(&self) -> PathBuf {
-        self.calls().with_file_name("admin.sock")
+    pub(crate) fn admin(&self) -> PathBuf {
+        self.csi().with_file_name("admin.sock")
     }
 }
 
 /// Runs until a signal.
 pub(crate) async fn run(config: Config) -> Result<(), String> {
-    let mut ending = Ending::watch().map_err(|error| format!("cannot watch for signals: {error}"))?;
-    let Config { places, node, carrier, broker: asked } = config;
-    let (tally, mut servers) = (Arc::new(Tally::default()), Servers::new());
+    let mut shutdown = ShutdownSignal::install().map_err(|error| format!("cannot watch for signals: {error}"))?;
+    let Config { paths, node, provisioner, broker: broker_options } = config;
+    let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::new());
     // First: where another driver answers, this one ends here. It would take the other sockets from it.
-    servers.operator(&places.operator(), Parts::new(vec![Arc::clone(&tally) as _]))?;
-    tell_of_private_mounts([&carrier.root, &places.kubelet.join("pods")]);
-    let client = ClientIds { uid: asked.client_uid, gid: asked.client_gid };
-    if asked.broker_socket.is_some() {
+    servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
+    warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);
+    let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
+    if broker_options.broker_socket.is_some() {
         check_client(client)?;
-        carrier.close(asked.supervisor_gid).map_err(|error| causes::on_one_line(&error))?;
+        provisioner.restrict_root(broker_options.supervisor_gid).map_err(|error| causes::format_error_chain(&error))?;
     }
-    let broker = Arc::new(Broker::new(carrier.root.clone(), asked.supervisor_uid, client));
-    let plugin = Plugin {
-        name: places.driver.clone(),
+    let broker = Arc::new(Broker::new(provisioner.root.clone(), broker_options.supervisor_uid, client));
+    let plugin = CsiPlugin {
+        name: paths.driver.clone(),
         node,
-        kubelet: places.kubelet.clone(),
-        publisher: Arc::new(Publisher { carrier, broker: Arc::clone(&broker) }),
-        turns: Turns::default(),
-        tally: Arc::clone(&tally),
+        kubelet: paths.kubelet.clone(),
+        publisher: Arc::new(Publisher { provisioner, broker: Arc::clone(&broker) }),
+        pod_locks: PodLocks::default(),
+        metrics: Arc::clone(&metrics),
     };
 
-    if let Some(path) = asked.broker_socket {
-        servers.broker(&path, asked.supervisor_gid, broker)?;
+    if let Some(path) = broker_options.broker_socket {
+        servers.broker(&path, broker_options.supervisor_gid, broker)?;
     }
-    let calls = servers.calls(&places.calls(), plugin)?;
+    let csi_socket = servers.serve_csi(&paths.csi(), plugin)?;
     // Last: a kubelet that finds it calls the driver at once.
-    let registrar = Registrar::new(&places.driver, places.calls().display().to_string(), tally);
-    let registration = places.registration();
-    let found = socket::listen(&registration).map_err(|error| causes::on_one_line(&error))?;
-    tracing::info!(driver = %places.driver, socket = %places.calls().display(), "waiting for the kubelet");
+    let registrar = Registrar::new(&paths.driver, paths.csi().display().to_string(), metrics);
+    let registration = paths.registration();
+    let listener = socket::listen(&registration).map_err(|error| causes::format_error_chain(&error))?;
+    tracing::info!(driver = %paths.driver, socket = %paths.csi().display(), "waiting for the kubelet");
 
     let outcome = tokio::select! {
-        () = ending.wait() => Ok(()),
-        why = servers.failed() => Err(why),
-        never = registrar.serve(&registration, found) => match never {},
+        () = shutdown.wait() => Ok(()),
+        error = servers.wait_for_failure() => Err(error),
+        never = registrar.serve(&registration, listener) => match never {},
     };
     // The kubelet does not find the driver any more and asks for no more volumes, so the other sockets can go.
-    servers.end().await;
-    drop(calls);
+    servers.shutdown().await;
+    drop(csi_socket);
     outcome
 }
 
@@ -109,13 +109,13 @@ fn check_client(client: ClientIds) -> Result<(), String> {
 }
 
 /// In a container whose mounts stay inside, volumes would seem to work, and no pod and no supervisor would see them.
-fn tell_of_private_mounts(folders: [&Path; 2]) {
-    let Ok(table) = Table::read() else { return };
-    for folder in folders {
-        if table.around(folder).is_some_and(|mount| !mount.is_shared) {
-            let folder = folder.display();
+fn warn_about_private_mounts(dirs: [&Path; 2]) {
+    let Ok(table) = MountTable::read() else { return };
+    for dir in dirs {
+        if table.containing(dir).is_some_and(|mount| !mount.is_shared) {
+            let dir = dir.display();
             tracing::warn!(
-                "what is mounted below {folder} stays in this container; mount it with mountPropagation: Bidirectional"
+                "what is mounted below {dir} stays in this container; mount it with mountPropagation: Bidirectional"
             );
         }
     }

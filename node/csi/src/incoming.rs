@@ -5,53 +5,53 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use nova_daemon::socket_names::SocketNames;
+use nova_daemon::socket_names::AuthorityRewriter;
 use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 /// A connection on which every call names a host.
-pub(crate) struct Incoming {
+pub(crate) struct KubeletStream {
     stream: UnixStream,
-    names: SocketNames,
+    names: AuthorityRewriter,
 }
 
-impl Incoming {
+impl KubeletStream {
     /// All that come on `listener`.
-    pub(crate) fn on(listener: UnixListener) -> impl Stream<Item = io::Result<Self>> {
-        Connections(listener)
+    pub(crate) fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Self>> {
+        KubeletListener(listener)
     }
 }
 
-struct Connections(UnixListener);
+struct KubeletListener(UnixListener);
 
-impl Stream for Connections {
-    type Item = io::Result<Incoming>;
+impl Stream for KubeletListener {
+    type Item = io::Result<KubeletStream>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let accepted = ready!(self.0.poll_accept(cx)).and_then(UnixStream::new);
-        Poll::Ready(Some(accepted.map(|stream| Incoming { stream, names: SocketNames::any() })))
+        Poll::Ready(Some(accepted.map(|stream| KubeletStream { stream, names: AuthorityRewriter::rewrite_all() })))
     }
 }
 
-impl Connected for Incoming {
+impl Connected for KubeletStream {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Incoming {
+impl AsyncRead for KubeletStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = buf.filled().len();
+        let start = buf.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-        this.names.rename(&mut buf.filled_mut()[before..]);
+        this.names.rewrite(&mut buf.filled_mut()[start..]);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Incoming {
+impl AsyncWrite for KubeletStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }

@@ -11,10 +11,10 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::{Code, Request, Response, Status};
 
-use crate::carrier::CarrierError;
+use crate::carrier::ProvisionError;
 use crate::publish::{PublishError, Publisher};
-use crate::tally::{Call, Tally};
-use crate::turns::Turns;
+use crate::tally::{VolumeOp, DriverMetrics};
+use crate::turns::PodLocks;
 use crate::volume::{Target, Volume};
 use crate::wire::csi::identity_server::{Identity, IdentityServer, SERVICE_NAME as IDENTITY};
 use crate::wire::csi::node_server::{Node, NodeServer};
@@ -27,7 +27,7 @@ use crate::wire::csi::{
 };
 
 /// The driver, as its kubelet sees it.
-pub(crate) struct Plugin {
+pub(crate) struct CsiPlugin {
     /// The driver's name.
     pub(crate) name: String,
     /// The name of this node.
@@ -35,62 +35,62 @@ pub(crate) struct Plugin {
     /// The kubelet's folder.
     pub(crate) kubelet: PathBuf,
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) turns: Turns,
-    pub(crate) tally: Arc<Tally>,
+    pub(crate) pod_locks: PodLocks,
+    pub(crate) metrics: Arc<DriverMetrics>,
 }
 
-impl Plugin {
+impl CsiPlugin {
     async fn publish(&self, request: &NodePublishVolumeRequest) -> Result<(), Status> {
-        let volume = Volume::read(&self.kubelet, request).map_err(Status::invalid_argument)?;
-        self.work(volume.target.pod.clone(), move |publisher| publisher.publish(&volume)).await
+        let volume = Volume::parse(&self.kubelet, request).map_err(Status::invalid_argument)?;
+        self.run_locked(volume.target.pod.clone(), move |publisher| publisher.publish(&volume)).await
     }
 
     async fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> Result<(), Status> {
-        let target = Target::read(&self.kubelet, &request.volume_id, &request.target_path);
+        let target = Target::parse(&self.kubelet, &request.volume_id, &request.target_path);
         let target = target.map_err(Status::invalid_argument)?;
-        self.work(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
+        self.run_locked(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
     }
 
     /// Does this for `pod` after whatever is done for it now, and to the end, also when the kubelet stops waiting.
-    async fn work(
+    async fn run_locked(
         &self,
         pod: PodUid,
-        work: impl FnOnce(&Publisher) -> Result<(), PublishError> + Send + 'static,
+        operation: impl FnOnce(&Publisher) -> Result<(), PublishError> + Send + 'static,
     ) -> Result<(), Status> {
-        let turn = self.turns.take(&pod).await;
+        let guard = self.pod_locks.lock(&pod).await;
         let publisher = Arc::clone(&self.publisher);
-        let done = tokio::task::spawn_blocking(move || {
-            let done = work(&publisher);
-            drop(turn);
-            done
+        let task = tokio::task::spawn_blocking(move || {
+            let result = operation(&publisher);
+            drop(guard);
+            result
         });
-        match done.await {
-            Ok(done) => done.map_err(|error| Status::new(code(&error), causes::on_one_line(&error))),
+        match task.await {
+            Ok(result) => result.map_err(|error| Status::new(grpc_code(&error), causes::format_error_chain(&error))),
             Err(error) => Err(Status::internal(format!("the driver has a fault; please report it: {error}"))),
         }
     }
 
     /// Counts a call, and tells the operator of it.
-    fn note(&self, call: Call, target: &str, outcome: &Result<(), Status>) {
+    fn record(&self, call: VolumeOp, target: &str, outcome: &Result<(), Status>) {
         match outcome {
             Ok(()) => tracing::info!(?call, target_path = target, "done"),
             Err(status) => tracing::warn!(?call, target_path = target, why = status.message(), "refused"),
         }
-        self.tally.count(call, outcome.as_ref().map_or_else(Status::code, |()| Code::Ok));
+        self.metrics.count(call, outcome.as_ref().map_or_else(Status::code, |()| Code::Ok));
     }
 }
 
 /// For a kubelet all of them are final: none says that a volume may be there all the same.
-fn code(error: &PublishError) -> Code {
+fn grpc_code(error: &PublishError) -> Code {
     match error {
-        PublishError::Foreign(_) | PublishError::Second(_) => Code::FailedPrecondition,
-        PublishError::Carrier(CarrierError::Occupied(_)) => Code::AlreadyExists,
-        PublishError::Carrier(_) => Code::Internal,
+        PublishError::ForeignMount(_) | PublishError::DuplicateVolume(_) => Code::FailedPrecondition,
+        PublishError::Provision(ProvisionError::Occupied(_)) => Code::AlreadyExists,
+        PublishError::Provision(_) => Code::Internal,
     }
 }
 
 #[tonic::async_trait]
-impl Identity for Plugin {
+impl Identity for CsiPlugin {
     async fn get_plugin_info(
         &self,
         _: Request<GetPluginInfoRequest>,
@@ -112,14 +112,14 @@ impl Identity for Plugin {
 }
 
 #[tonic::async_trait]
-impl Node for Plugin {
+impl Node for CsiPlugin {
     async fn node_publish_volume(
         &self,
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
         let outcome = self.publish(&request).await;
-        self.note(Call::Publish, &request.target_path, &outcome);
+        self.record(VolumeOp::Publish, &request.target_path, &outcome);
         outcome.map(|()| Response::new(NodePublishVolumeResponse {}))
     }
 
@@ -129,7 +129,7 @@ impl Node for Plugin {
     ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
         let request = request.into_inner();
         let outcome = self.unpublish(&request).await;
-        self.note(Call::Unpublish, &request.target_path, &outcome);
+        self.record(VolumeOp::Unpublish, &request.target_path, &outcome);
         outcome.map(|()| Response::new(NodeUnpublishVolumeResponse {}))
     }
 
@@ -150,19 +150,19 @@ impl Node for Plugin {
 
 /// Both services on one socket.
 #[derive(Clone)]
-pub(crate) struct Services {
-    identity: IdentityServer<Plugin>,
-    node: NodeServer<Plugin>,
+pub(crate) struct CsiServices {
+    identity: IdentityServer<CsiPlugin>,
+    node: NodeServer<CsiPlugin>,
 }
 
-impl Services {
-    pub(crate) fn new(plugin: Plugin) -> Self {
+impl CsiServices {
+    pub(crate) fn new(plugin: CsiPlugin) -> Self {
         let plugin = Arc::new(plugin);
         Self { identity: IdentityServer::from_arc(Arc::clone(&plugin)), node: NodeServer::from_arc(plugin) }
     }
 }
 
-impl Service<http::Request<Body>> for Services {
+impl Service<http::Request<Body>> for CsiServices {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Self::Error>;

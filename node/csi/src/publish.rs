@@ -8,24 +8,24 @@ use nova_proto::ids::PodUid;
 use thiserror::Error;
 
 use crate::broker::Broker;
-use crate::carrier::{Carrier, CarrierError, failed};
-use crate::mounts::{self, Mount, Table};
+use crate::carrier::{VolumeProvisioner, ProvisionError, io_error};
+use crate::mounts::{self, Mount, MountTable};
 use crate::volume::{Target, Volume};
 
 /// Why a volume is not there, or has not gone.
 #[derive(Debug, Error)]
 pub(crate) enum PublishError {
     #[error(transparent)]
-    Carrier(#[from] CarrierError),
+    Provision(#[from] ProvisionError),
     #[error("{path} has another file system already; unmount it, or delete the pod", path = .0.display())]
-    Foreign(PathBuf),
+    ForeignMount(PathBuf),
     #[error("the pod has a volume of this driver at {path} already, and can have one; mount that one in each of its containers", path = .0.display())]
-    Second(PathBuf),
+    DuplicateVolume(PathBuf),
 }
 
 /// Publishes volumes.
 pub(crate) struct Publisher {
-    pub(crate) carrier: Carrier,
+    pub(crate) provisioner: VolumeProvisioner,
     /// Has sockets of its own in the folders, on which apps call out.
     pub(crate) broker: Arc<Broker>,
 }
@@ -35,59 +35,59 @@ impl Publisher {
     pub(crate) fn publish(&self, volume: &Volume) -> Result<(), PublishError> {
         let Volume { target: Target { pod, path }, gid } = volume;
         let table = read_table(path)?;
-        let own = table.at(&self.carrier.folder(pod));
-        let there = table.at(path);
-        if let Some(there) = there
-            && own.is_none_or(|own| own.device != there.device)
+        let pod_mount = table.at(&self.provisioner.dir(pod));
+        let target_mount = table.at(path);
+        if let Some(target_mount) = target_mount
+            && pod_mount.is_none_or(|pod_mount| pod_mount.device != target_mount.device)
         {
-            return Err(PublishError::Foreign(path.clone()));
+            return Err(PublishError::ForeignMount(path.clone()));
         }
-        if there.is_none()
-            && let Some(other) = own.and_then(|own| published(&table, own, pod))
+        if target_mount.is_none()
+            && let Some(other) = pod_mount.and_then(|pod_mount| find_published(&table, pod_mount, pod))
         {
-            return Err(PublishError::Second(other.place.clone()));
+            return Err(PublishError::DuplicateVolume(other.mount_point.clone()));
         }
-        let folder = self.carrier.make(pod, *gid)?;
-        if there.is_some() {
+        let dir = self.provisioner.provision(pod, *gid)?;
+        if target_mount.is_some() {
             return Ok(());
         }
-        bind(&folder, path).map_err(|error| {
+        bind(&dir, path).map_err(|error| {
             // Nobody will ask for it to be removed: for the kubelet there is no volume.
-            let _ = self.carrier.remove(pod);
-            failed("mount the volume at", path)(error).into()
+            let _ = self.provisioner.remove(pod);
+            io_error("mount the volume at", path)(error).into()
         })
     }
 
     /// Removes the volume at `target`, if it is there, and with it the folder of the pod.
     pub(crate) fn unpublish(&self, target: &Target) -> Result<(), PublishError> {
         let Target { pod, path } = target;
-        mounts::unmount(path).map_err(failed("unmount", path))?;
-        mounts::remove_folder(path).map_err(failed("remove", path))?;
+        mounts::unmount(path).map_err(io_error("unmount", path))?;
+        mounts::remove_dir(path).map_err(io_error("remove", path))?;
         // A kubelet also asks this for a second volume, which was refused: the first one stays.
         let table = read_table(path)?;
-        let is_used = table.at(&self.carrier.folder(pod)).is_some_and(|own| published(&table, own, pod).is_some());
+        let is_used = table.at(&self.provisioner.dir(pod)).is_some_and(|pod_mount| find_published(&table, pod_mount, pod).is_some());
         if !is_used {
             // What it keeps open there would keep the folder busy.
-            self.broker.forget(pod);
-            self.carrier.remove(pod)?;
+            self.broker.release_pod(pod);
+            self.provisioner.remove(pod)?;
         }
         Ok(())
     }
 }
 
-fn read_table(path: &Path) -> Result<Table, CarrierError> {
-    Table::read().map_err(failed("read what is mounted at", path))
+fn read_table(path: &Path) -> Result<MountTable, ProvisionError> {
+    MountTable::read().map_err(io_error("read what is mounted at", path))
 }
 
 /// Where the pod has its folder as a volume.
-fn published<'t>(table: &'t Table, own: &'t Mount, pod: &PodUid) -> Option<&'t Mount> {
-    table.elsewhere(own).find(|other| Target::is_of(&other.place, pod))
+fn find_published<'t>(table: &'t MountTable, pod_mount: &'t Mount, pod: &PodUid) -> Option<&'t Mount> {
+    table.other_mounts(pod_mount).find(|other| Target::belongs_to(&other.mount_point, pod))
 }
 
-fn bind(folder: &Path, target: &Path) -> io::Result<()> {
+fn bind(dir: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    rustix::mount::mount_bind(folder, target).map_err(|error| {
-        let _ = mounts::remove_folder(target);
+    rustix::mount::mount_bind(dir, target).map_err(|error| {
+        let _ = mounts::remove_dir(target);
         error.into()
     })
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::admin::OperatorSocket;
-use nova_daemon::part::Parts;
+use nova_daemon::admin::AdminSocket;
+use nova_daemon::part::ComponentRegistry;
 use nova_daemon::{admin, causes};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,17 +16,17 @@ use tokio::task::JoinSet;
 use tonic::transport::Server;
 
 use crate::broker::{self, Broker, BrokerSocket};
-use crate::incoming::Incoming;
-use crate::plugin::{Plugin, Services};
-use crate::socket::{self, Place};
+use crate::incoming::KubeletStream;
+use crate::plugin::{CsiPlugin, CsiServices};
+use crate::socket::{self, SocketGuard};
 
 /// Longest time for calls that are under way when the driver ends. Kubernetes gives a program three times as much.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What an operator can ask.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
-pub(crate) enum Question {
+pub(crate) enum AdminRequest {
     Metrics,
     Ready,
 }
@@ -43,60 +43,60 @@ impl Servers {
     }
 
     /// Answers a kubelet that wants volumes.
-    pub(crate) fn calls(&mut self, path: &Path, plugin: Plugin) -> Result<Place, String> {
-        let (listener, place) = socket::listen(path).map_err(|error| text(&error))?;
-        let (services, incoming) = (Services::new(plugin), Incoming::on(listener));
-        let until = stopped(self.stop.subscribe());
-        self.spawn(Server::builder().serve_with_incoming_shutdown(services, incoming, until));
-        Ok(place)
+    pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, String> {
+        let (listener, guard) = socket::listen(path).map_err(|error| error_chain(&error))?;
+        let (services, incoming) = (CsiServices::new(plugin), KubeletStream::incoming(listener));
+        let shutdown = stopped(self.stop.subscribe());
+        self.spawn(Server::builder().serve_with_incoming_shutdown(services, incoming, shutdown));
+        Ok(guard)
     }
 
     /// Answers an operator, unless another driver does.
-    pub(crate) fn operator(&mut self, path: &Path, parts: Arc<Parts>) -> Result<(), String> {
+    pub(crate) fn serve_admin(&mut self, path: &Path, components: Arc<ComponentRegistry>) -> Result<(), String> {
         // What is wrong with the folder, the next line says.
         let _ = path.parent().map(fs::create_dir_all);
-        let socket = OperatorSocket::bind(path).map_err(|error| text(&error))?;
-        let until = stopped(self.stop.subscribe());
-        let answer = move |question| match question {
-            Question::Metrics => Ok(json!(parts.measure())),
-            Question::Ready => Ok(json!(parts.needed().find_map(|(_, problem)| problem))),
+        let socket = AdminSocket::bind(path).map_err(|error| error_chain(&error))?;
+        let shutdown = stopped(self.stop.subscribe());
+        let handler = move |request| match request {
+            AdminRequest::Metrics => Ok(json!(components.collect_metrics())),
+            AdminRequest::Ready => Ok(json!(components.required().find_map(|(_, problem)| problem))),
         };
-        self.spawn(async move { admin::serve(&socket, answer, until).await });
+        self.spawn(async move { admin::serve(&socket, handler, shutdown).await });
         Ok(())
     }
 
     /// Opens sockets of pods for supervisors of this group.
     pub(crate) fn broker(&mut self, path: &Path, group: Option<u32>, broker: Arc<Broker>) -> Result<(), String> {
-        let socket = BrokerSocket::bind(path, group).map_err(|error| text(&error))?;
-        let until = stopped(self.stop.subscribe());
+        let socket = BrokerSocket::bind(path, group).map_err(|error| error_chain(&error))?;
+        let shutdown = stopped(self.stop.subscribe());
         self.spawn(async move {
             tokio::select! {
-                served = broker::serve(&socket, broker) => served,
-                () = until => Ok(()),
+                result = broker::serve(&socket, broker) => result,
+                () = shutdown => Ok(()),
             }
         });
         Ok(())
     }
 
     /// Waits until one of them ends, which none should, and says why.
-    pub(crate) async fn failed(&mut self) -> String {
+    pub(crate) async fn wait_for_failure(&mut self) -> String {
         match self.tasks.join_next().await {
             Some(Ok(Err(error))) => error,
-            ended => format!("a socket is not served any more: {ended:?}"),
+            result => format!("a socket is not served any more: {result:?}"),
         }
     }
 
     /// Lets calls that are under way come to their end.
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         self.stop.send_replace(true);
-        let all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(GRACE, all).await.is_err() {
+        let drained = async { while self.tasks.join_next().await.is_some() {} };
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await.is_err() {
             tracing::warn!("calls were still under way; who made them will repeat them");
         }
     }
 
     fn spawn<E: Error + 'static>(&mut self, server: impl Future<Output = Result<(), E>> + Send + 'static) {
-        self.tasks.spawn(async move { server.await.map_err(|error| text(&error)) });
+        self.tasks.spawn(async move { server.await.map_err(|error| error_chain(&error)) });
     }
 }
 
@@ -104,6 +104,6 @@ async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-fn text(error: &(dyn Error + 'static)) -> String {
-    causes::on_one_line(error)
+fn error_chain(error: &(dyn Error + 'static)) -> String {
+    causes::format_error_chain(error)
 }

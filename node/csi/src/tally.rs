@@ -3,44 +3,44 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use nova_daemon::metrics::Sheet;
-use nova_daemon::part::Part;
+use nova_daemon::metrics::MetricsSnapshot;
+use nova_daemon::part::Component;
 use tonic::Code;
 
 /// How a call can end.
-const ENDS: [Code; 5] =
+const STATUS_CODES: [Code; 5] =
     [Code::Ok, Code::InvalidArgument, Code::AlreadyExists, Code::FailedPrecondition, Code::Internal];
 
 /// What a kubelet asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Call {
+pub(crate) enum VolumeOp {
     Publish,
     Unpublish,
 }
 
 /// The driver's numbers.
-pub(crate) struct Tally {
-    calls: Mutex<HashMap<(Call, Code), u64>>,
+pub(crate) struct DriverMetrics {
+    calls: Mutex<HashMap<(VolumeOp, Code), u64>>,
     /// Why the kubelet has not taken the driver in; none: it has.
     unregistered: Mutex<Option<String>>,
 }
 
-impl Default for Tally {
+impl Default for DriverMetrics {
     /// All that can happen is there from the start, so that a first time is seen as a change.
     fn default() -> Self {
-        let all = [Call::Publish, Call::Unpublish].into_iter().flat_map(|call| ENDS.map(|end| ((call, end), 0)));
+        let series = [VolumeOp::Publish, VolumeOp::Unpublish].into_iter().flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
         let unregistered = Some("the kubelet has not asked for the driver yet".to_owned());
-        Self { calls: Mutex::new(all.collect()), unregistered: Mutex::new(unregistered) }
+        Self { calls: Mutex::new(series.collect()), unregistered: Mutex::new(unregistered) }
     }
 }
 
-impl Tally {
-    pub(crate) fn count(&self, call: Call, end: Code) {
-        *self.calls.lock().unwrap_or_else(PoisonError::into_inner).entry((call, end)).or_default() += 1;
+impl DriverMetrics {
+    pub(crate) fn count(&self, call: VolumeOp, code: Code) {
+        *self.calls.lock().unwrap_or_else(PoisonError::into_inner).entry((call, code)).or_default() += 1;
     }
 
     /// Keeps why the kubelet does not take the driver in, or that it has.
-    pub(crate) fn note_registration(&self, problem: Option<String>) {
+    pub(crate) fn record_registration(&self, problem: Option<String>) {
         *self.unregistered() = problem;
     }
 
@@ -49,12 +49,12 @@ impl Tally {
     }
 }
 
-impl Part for Tally {
+impl Component for DriverMetrics {
     fn name(&self) -> String {
         "driver".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -62,16 +62,16 @@ impl Part for Tally {
         self.unregistered().clone()
     }
 
-    fn measure(&self, sheet: &mut Sheet) {
-        for ((call, end), count) in &*self.calls.lock().unwrap_or_else(PoisonError::into_inner) {
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
+        for ((call, code), count) in &*self.calls.lock().unwrap_or_else(PoisonError::into_inner) {
             let call = match call {
-                Call::Publish => "publish",
-                Call::Unpublish => "unpublish",
+                VolumeOp::Publish => "publish",
+                VolumeOp::Unpublish => "unpublish",
             };
-            let labels: [(&str, &dyn std::fmt::Display); 2] = [("call", &call), ("code", &format!("{end:?}"))];
-            sheet.counter("nova_csi_calls_total", "Volumes that the kubelet asked for or gave back.", &labels, *count);
+            let labels: [(&str, &dyn std::fmt::Display); 2] = [("call", &call), ("code", &format!("{code:?}"))];
+            snapshot.counter("nova_csi_calls_total", "Volumes that the kubelet asked for or gave back.", &labels, *count);
         }
         let is_registered = self.unregistered().is_none().into();
-        sheet.gauge("nova_csi_registered", "Whether the kubelet has taken the driver in.", &[], is_registered);
+        snapshot.gauge("nova_csi_registered", "Whether the kubelet has taken the driver in.", &[], is_registered);
     }
 }

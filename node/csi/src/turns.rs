@@ -8,20 +8,20 @@ use tokio::sync::OwnedMutexGuard;
 
 /// The pods for which something is done now.
 #[derive(Default)]
-pub(crate) struct Turns(Mutex<HashMap<PodUid, Arc<tokio::sync::Mutex<()>>>>);
+pub(crate) struct PodLocks(Mutex<HashMap<PodUid, Arc<tokio::sync::Mutex<()>>>>);
 
-impl Turns {
+impl PodLocks {
     /// Waits until nothing is done for `pod`, and keeps it so until the answer is dropped.
-    pub(crate) async fn take(&self, pod: &PodUid) -> OwnedMutexGuard<()> {
-        let turn = self.of(pod);
-        turn.lock_owned().await
+    pub(crate) async fn lock(&self, pod: &PodUid) -> OwnedMutexGuard<()> {
+        let mutex = self.mutex_for(pod);
+        mutex.lock_owned().await
     }
 
-    fn of(&self, pod: &PodUid) -> Arc<tokio::sync::Mutex<()>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn mutex_for(&self, pod: &PodUid) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // What only this table holds has nobody who waits.
-        all.retain(|_, turn| Arc::strong_count(turn) > 1);
-        Arc::clone(all.entry(pod.clone()).or_default())
+        locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+        Arc::clone(locks.entry(pod.clone()).or_default())
     }
 }
 
@@ -30,13 +30,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_pod_waits_for_itself_alone() {
-        let turns = Turns::default();
+    async fn serializes_per_pod_only() {
+        let locks = PodLocks::default();
         let [a, b] = ["a", "b"].map(|uid| PodUid::new(uid).expect("a uid"));
-        let first = turns.take(&a).await;
-        let other = turns.take(&b).await;
+        let first = locks.lock(&a).await;
+        let other = locks.lock(&b).await;
         {
-            let mut second = std::pin::pin!(turns.take(&a));
+            let mut second = std::pin::pin!(locks.lock(&a));
             tokio::select! {
                 biased;
                 _ = &mut second => unreachable!("the first turn is not over"),
@@ -46,7 +46,7 @@ mod tests {
             drop(second.await);
         }
         drop(other);
-        drop(turns.take(&a).await);
-        assert_eq!(turns.0.lock().expect("a lock").len(), 1, "pods are forgotten");
+        drop(locks.lock(&a).await);
+        assert_eq!(locks.0.lock().expect("a lock").len(), 1, "pods are forgotten");
     }
 }

@@ -13,7 +13,7 @@ use crate::wire::csi::{NodePublishVolumeRequest, VolumeCapability};
 const POD_UID: &str = "csi.storage.k8s.io/pod.uid";
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 /// What a kubelet itself says of a pod. Everything else comes from the pod's author, who has nothing to say here.
-const FROM_KUBELET: [&str; 5] = [
+const KUBELET_KEYS: [&str; 5] = [
     POD_UID,
     EPHEMERAL,
     "csi.storage.k8s.io/pod.name",
@@ -38,8 +38,8 @@ pub(crate) struct Target {
 
 impl Volume {
     /// Checks a request of the kubelet whose folder is `kubelet`.
-    pub(crate) fn read(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, String> {
-        let target = Target::read(kubelet, &request.volume_id, &request.target_path)?;
+    pub(crate) fn parse(kubelet: &Path, request: &NodePublishVolumeRequest) -> Result<Self, String> {
+        let target = Target::parse(kubelet, &request.volume_id, &request.target_path)?;
         check_context(&request.volume_context, &target.pod)?;
         if request.readonly {
             return Err("remove `readOnly: true` from the volume: the app makes its socket there".to_owned());
@@ -47,19 +47,19 @@ impl Volume {
         if !request.secrets.is_empty() {
             return Err("remove `nodePublishSecretRef` from the volume: this driver takes no secrets".to_owned());
         }
-        let gid = group(request.volume_capability.as_ref())?;
+        let gid = mount_gid(request.volume_capability.as_ref())?;
         Ok(Self { target, gid })
     }
 }
 
 impl Target {
-    pub(crate) fn read(kubelet: &Path, volume_id: &str, path: &str) -> Result<Self, String> {
+    pub(crate) fn parse(kubelet: &Path, volume_id: &str, path: &str) -> Result<Self, String> {
         if volume_id.is_empty() || path.is_empty() {
             return Err("a request needs both volume_id and target_path".to_owned());
         }
         let pods = kubelet.join("pods");
-        let inside = Path::new(path).strip_prefix(&pods).ok().and_then(Path::to_str).unwrap_or_default();
-        let parts: Vec<&str> = inside.split('/').collect();
+        let relative = Path::new(path).strip_prefix(&pods).ok().and_then(Path::to_str).unwrap_or_default();
+        let parts: Vec<&str> = relative.split('/').collect();
         let pod = match parts.as_slice() {
             [pod, "volumes", "kubernetes.io~csi", volume, "mount"] if is_volume_name(volume) => PodUid::new(*pod).ok(),
             _ => None,
@@ -74,8 +74,8 @@ impl Target {
     }
 
     /// Whether this is where a kubelet, whatever its folder is, wants a volume of `pod`.
-    pub(crate) fn is_of(place: &Path, pod: &PodUid) -> bool {
-        let mut parts = place.iter().rev();
+    pub(crate) fn belongs_to(path: &Path, pod: &PodUid) -> bool {
+        let mut parts = path.iter().rev();
         let [last, _volume, kind, volumes, owner] =
             std::array::from_fn(|_| parts.next().and_then(|part| part.to_str()));
         (last, kind, volumes) == (Some("mount"), Some("kubernetes.io~csi"), Some("volumes"))
@@ -85,12 +85,12 @@ impl Target {
 
 /// A DNS label, as all names of volumes are.
 fn is_volume_name(name: &str) -> bool {
-    let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    (1..=63).contains(&name.len()) && name.bytes().all(is_letter)
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), String> {
-    if let Some(other) = context.keys().find(|key| !FROM_KUBELET.contains(&key.as_str())) {
+    if let Some(other) = context.keys().find(|key| !KUBELET_KEYS.contains(&key.as_str())) {
         return Err(format!("remove {other:?} from the volume's `volumeAttributes`: this driver takes none"));
     }
     if context.get(EPHEMERAL).map(String::as_str) != Some("true") {
@@ -110,7 +110,7 @@ fn check_context(context: &HashMap<String, String>, pod: &PodUid) -> Result<(), 
 }
 
 /// The group that the folder is for.
-fn group(capability: Option<&VolumeCapability>) -> Result<u32, String> {
+fn mount_gid(capability: Option<&VolumeCapability>) -> Result<u32, String> {
     let capability = capability.ok_or("a request needs a volume_capability")?;
     let Some(AccessType::Mount(mount)) = &capability.access_type else {
         return Err("this driver makes folders only, and no block devices".to_owned());
@@ -164,30 +164,30 @@ mod tests {
         }
     }
 
-    fn read(change: impl FnOnce(&mut NodePublishVolumeRequest)) -> Result<Volume, String> {
+    fn parse_with(change: impl FnOnce(&mut NodePublishVolumeRequest)) -> Result<Volume, String> {
         let mut request = request();
         change(&mut request);
-        Volume::read(Path::new("/k"), &request)
+        Volume::parse(Path::new("/k"), &request)
     }
 
     #[test]
-    fn a_volume_is_known_by_the_uid_of_its_pod_alone() {
-        let volume = read(|_| {}).expect("a volume");
+    fn identifies_volume_by_pod_uid() {
+        let volume = parse_with(|_| {}).expect("a volume");
         assert_eq!((volume.target.pod.as_str(), volume.gid), (UID, 65532));
-        assert_eq!(read(|request| request.volume_id = "other".to_owned()), Ok(volume));
-        let root = read(|request| {
+        assert_eq!(parse_with(|request| request.volume_id = "other".to_owned()), Ok(volume));
+        let root = parse_with(|request| {
             request.volume_capability = capability(AccessType::Mount(mount("0")), Mode::SingleNodeWriter);
         });
         assert_eq!(root.expect("a volume").gid, 0, "root's group is one too");
     }
 
     #[test]
-    fn whatever_is_not_as_it_should_be_is_refused_with_what_to_do() {
+    fn rejects_invalid_requests_with_remedy() {
         type Change = fn(&mut NodePublishVolumeRequest);
-        fn with(request: &mut NodePublishVolumeRequest, key: &str, value: &str) {
+        fn set_context(request: &mut NodePublishVolumeRequest, key: &str, value: &str) {
             request.volume_context.insert(key.to_owned(), value.to_owned());
         }
-        fn of(request: &mut NodePublishVolumeRequest, mount: MountVolume) {
+        fn set_mount(request: &mut NodePublishVolumeRequest, mount: MountVolume) {
             request.volume_capability = capability(AccessType::Mount(mount), Mode::SingleNodeWriter);
         }
         let cases: [(&str, Change); 25] = [
@@ -200,42 +200,42 @@ mod tests {
             ("--kubelet-root", |request| request.target_path = target(UID, "uds").replace("/mount", "/mount/..")),
             ("--kubelet-root", |request| request.target_path = target(UID, "uds").replace("csi", "empty-dir")),
             ("target_path is that of", |request| request.target_path = target("another", "uds")),
-            ("for the pod \"../x\"", |request| with(request, POD_UID, "../x")),
+            ("for the pod \"../x\"", |request| set_context(request, POD_UID, "../x")),
             ("for the pod \"\"", |request| drop(request.volume_context.remove(POD_UID))),
-            ("inline volumes", |request| with(request, EPHEMERAL, "false")),
+            ("inline volumes", |request| set_context(request, EPHEMERAL, "false")),
             ("podInfoOnMount", |request| request.volume_context.clear()),
-            ("volumeAttributes", |request| with(request, "size", "1Gi")),
-            ("volumeAttributes", |request| with(request, "csi.storage.k8s.io/serviceAccount.tokens", "{}")),
+            ("volumeAttributes", |request| set_context(request, "size", "1Gi")),
+            ("volumeAttributes", |request| set_context(request, "csi.storage.k8s.io/serviceAccount.tokens", "{}")),
             ("readOnly", |request| request.readonly = true),
             ("nodePublishSecretRef", |request| drop(request.secrets.insert("key".to_owned(), "hidden".to_owned()))),
             ("volume_capability", |request| request.volume_capability = None),
             ("block", |request| {
                 request.volume_capability = capability(AccessType::Block(BlockVolume {}), Mode::SingleNodeWriter);
             }),
-            ("fsType", |request| of(request, MountVolume { fs_type: "ext4".to_owned(), ..mount("1") })),
+            ("fsType", |request| set_mount(request, MountVolume { fs_type: "ext4".to_owned(), ..mount("1") })),
             ("how it is mounted", |request| {
-                of(request, MountVolume { mount_flags: vec!["exec".to_owned()], ..mount("1") })
+                set_mount(request, MountVolume { mount_flags: vec!["exec".to_owned()], ..mount("1") })
             }),
             ("can write to", |request| {
                 request.volume_capability = capability(AccessType::Mount(mount("1")), Mode::SingleNodeReaderOnly);
             }),
-            ("securityContext.fsGroup", |request| of(request, mount(""))),
-            ("no group", |request| of(request, mount("staff"))),
-            ("no group", |request| of(request, mount("4294967295"))),
+            ("securityContext.fsGroup", |request| set_mount(request, mount(""))),
+            ("no group", |request| set_mount(request, mount("staff"))),
+            ("no group", |request| set_mount(request, mount("4294967295"))),
         ];
-        for (at, (wanted, change)) in cases.into_iter().enumerate() {
-            let refusal = read(change).expect_err(wanted);
-            assert!(refusal.contains(wanted) && !refusal.contains("hidden"), "{at}: {wanted}: {refusal}");
+        for (index, (expected, change)) in cases.into_iter().enumerate() {
+            let error = parse_with(change).expect_err(expected);
+            assert!(error.contains(expected) && !error.contains("hidden"), "{index}: {expected}: {error}");
         }
     }
 
     #[test]
-    fn places_of_a_pods_volumes_are_known_below_any_kubelet() {
+    fn matches_targets_under_any_kubelet_root() {
         let pod = PodUid::new(UID).expect("a uid");
-        assert!(Target::is_of(Path::new(&target(UID, "a")), &pod));
-        assert!(Target::is_of(&Path::new("/var/lib").join(&target(UID, "b")[1..]), &pod));
-        assert!(!Target::is_of(Path::new(&target("another", "a")), &pod));
-        assert!(!Target::is_of(&Path::new("/run/aether/uds").join(UID), &pod));
-        assert!(!Target::is_of(Path::new("mount"), &pod));
+        assert!(Target::belongs_to(Path::new(&target(UID, "a")), &pod));
+        assert!(Target::belongs_to(&Path::new("/var/lib").join(&target(UID, "b")[1..]), &pod));
+        assert!(!Target::belongs_to(Path::new(&target("another", "a")), &pod));
+        assert!(!Target::belongs_to(&Path::new("/run/aether/uds").join(UID), &pod));
+        assert!(!Target::belongs_to(Path::new("mount"), &pod));
     }
 }

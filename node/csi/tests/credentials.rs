@@ -6,11 +6,11 @@ use std::os::unix::net::UnixListener;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use nova_proto::broker::{Question, What};
+use nova_proto::broker::{BrokerRequest, BrokerOperation};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, ClientIds};
-use nova_uds_csi::carrier::Carrier;
+use nova_uds_csi::carrier::VolumeProvisioner;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Gid, getegid, geteuid, getgroups};
 use rustix::thread::{capabilities, set_thread_groups};
@@ -24,25 +24,25 @@ fn app_sees_an_unprivileged_peer() {
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).expect("private");
         set_thread_groups(&[Gid::ROOT]).expect("root");
         let dir = tempfile::tempdir().expect("a directory");
-        let carrier = Carrier { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
+        let provisioner = VolumeProvisioner { root: dir.path().to_owned(), size: 1 << 20, inodes: 64 };
         let pod = PodUid::new("pod-a").expect("a uid");
-        let path = carrier.make(&pod, 2000).expect("mounted").join("app.sock");
+        let path = provisioner.provision(&pod, 2000).expect("mounted").join("app.sock");
         let app = UnixListener::bind(&path).expect("bound");
         chown(&path, Some(2000), Some(2000)).expect("root");
         fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("set");
 
-        let own = || (geteuid(), getegid(), capabilities(None).expect("readable"));
-        let before = own();
+        let credentials = || (geteuid(), getegid(), capabilities(None).expect("readable"));
+        let before = credentials();
         let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::default());
-        let question =
-            Question { what: What::Dial, pod: pod.clone(), file: SocketFile::new("app.sock").expect("a name") };
-        let client = broker.answer(&question).expect("connected");
+        let request =
+            BrokerRequest { operation: BrokerOperation::Dial, pod: pod.clone(), file: SocketFile::new("app.sock").expect("a name") };
+        let client = broker.handle(&request).expect("connected");
         let peer = socket_peercred(app.accept().expect("accepted").0).expect("credentials");
         assert_eq!((peer.uid.as_raw(), peer.gid.as_raw()), (64001, 64001));
         assert_eq!(getgroups(), Ok(Vec::new()), "SO_PEERGROUPS would report them");
-        assert_eq!(own(), before);
+        assert_eq!(credentials(), before);
         drop((client, app));
-        carrier.remove(&pod).expect("unmounted");
+        provisioner.remove(&pod).expect("unmounted");
     };
     std::thread::spawn(test).join().expect("passes");
 }

@@ -6,90 +6,90 @@
 use std::io;
 use std::time::Duration;
 
-use nova_daemon::guest::{Address, connect};
+use nova_daemon::guest::{GuestAddress, connect};
 use nova_daemon::unix::UnixStream;
 use nova_proto::link::CONFIG_PORT;
-use nova_proto::push::{ANSWER_HEAD_LEN, Answer, encode_head};
+use nova_proto::push::{RESPONSE_HEADER_LEN, PushResponse, encode_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::shim::Place;
+use crate::shim::GuestLocation;
 
 /// Between two tries to reach a guest that does not listen yet.
-const REST: Duration = Duration::from_millis(200);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What became of a guest.
 #[derive(Debug)]
 #[must_use = "containers may start in a guest that is `Ready`, and in no other"]
-pub enum Outcome {
+pub enum PushOutcome {
     /// Everything serves by this configuration: containers may start.
     Ready,
     /// The guest says what is wrong with it. After a mistake in the text it still waits, and another push may be right; when it could not
     /// do what the text says, it ends.
-    Refused(String),
+    Rejected(String),
     /// The guest did not listen in time. It has been told nothing, and another push may reach it.
     Unreachable(io::Error),
     /// This guest can never be trusted, whatever it says from now on: end its VM, start a new one with a new token.
-    DestroyVm(Distrust),
+    DestroyVm(UntrustedGuestError),
 }
 
 /// Why a guest cannot be trusted.
 #[derive(Debug, thiserror::Error)]
-pub enum Distrust {
+pub enum UntrustedGuestError {
     /// It runs by the configuration of another program of this node.
     #[error(
         "somebody else gave this guest its configuration first: destroy its VM, and look for a program on this node that may open AF_VSOCK \
          or the VM's socket"
     )]
-    SomebodyElseWasFirst,
+    AlreadyConfigured,
     /// It got the configuration, or a part of it, and nobody knows what it did with it.
     #[error(
         "the guest was given its configuration and said nothing ({0}): destroy its VM, and look at the guest's console"
     )]
-    NoAnswer(#[source] io::Error),
+    NoResponse(#[source] io::Error),
 }
 
 /// Pushes `config`, the text of a `guest.json`, and waits until the guest serves by it. `patience` is for all of it: a guest takes 15 s at
 /// most with the usual settings, and longer with a longer `ready_timeout_s`.
 ///
 /// The text holds the boot token: forget it afterwards.
-pub async fn push(to: &Place, config: &[u8], patience: Duration) -> Outcome {
-    let head = match encode_head(config.len()) {
-        Ok(head) => head,
-        Err(error) => return Outcome::Refused(error.to_string()),
+pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> PushOutcome {
+    let header = match encode_header(config.len()) {
+        Ok(header) => header,
+        Err(error) => return PushOutcome::Rejected(error.to_string()),
     };
-    let deadline = Instant::now() + patience;
-    let stream = match reach(&to.port(CONFIG_PORT), deadline).await {
+    let deadline = Instant::now() + timeout;
+    let stream = match connect_with_retry(&address.port(CONFIG_PORT), deadline).await {
         Ok(stream) => stream,
-        Err(error) => return Outcome::Unreachable(error),
+        Err(error) => return PushOutcome::Unreachable(error),
     };
-    let answer = timeout_at(deadline, ask(stream, &head, config)).await;
-    match answer.unwrap_or_else(|late| Err(late.into())) {
-        Ok(Answer::Ready) => Outcome::Ready,
-        Ok(Answer::Refused(why)) => Outcome::Refused(why),
-        Ok(Answer::Taken) => Outcome::DestroyVm(Distrust::SomebodyElseWasFirst),
-        Err(error) => Outcome::DestroyVm(Distrust::NoAnswer(error)),
+    let response = timeout_at(deadline, exchange(stream, &header, config)).await;
+    match response.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(PushResponse::Ready) => PushOutcome::Ready,
+        Ok(PushResponse::Rejected(reason)) => PushOutcome::Rejected(reason),
+        Ok(PushResponse::AlreadyConfigured) => PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured),
+        Err(error) => PushOutcome::DestroyVm(UntrustedGuestError::NoResponse(error)),
     }
 }
 
 /// The guest's service may start later than its VM.
-async fn reach(to: &Address, deadline: Instant) -> io::Result<UnixStream> {
+async fn connect_with_retry(address: &GuestAddress, deadline: Instant) -> io::Result<UnixStream> {
     loop {
-        let connected = timeout_at(deadline, connect(to)).await;
-        match connected.unwrap_or_else(|late| Err(late.into())) {
-            Err(_) if Instant::now() + REST < deadline => sleep(REST).await,
-            last => return last,
+        let connected = timeout_at(deadline, connect(address)).await;
+        match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Err(_) if Instant::now() + CONNECT_RETRY_DELAY < deadline => sleep(CONNECT_RETRY_DELAY).await,
+            result => return result,
         }
     }
 }
 
-async fn ask(mut stream: UnixStream, head: &[u8], config: &[u8]) -> io::Result<Answer> {
-    stream.write_all(head).await?;
+async fn exchange(mut stream: UnixStream, header: &[u8], config: &[u8]) -> io::Result<PushResponse> {
+    stream.write_all(header).await?;
     stream.write_all(config).await?;
-    let mut head = [0; ANSWER_HEAD_LEN];
-    stream.read_exact(&mut head).await?;
-    let head = Answer::parse_head(head).map_err(io::Error::other)?;
-    let mut text = vec![0; head.text_len];
+    let mut header = [0; RESPONSE_HEADER_LEN];
+    stream.read_exact(&mut header).await?;
+    let header = PushResponse::parse_header(header).map_err(io::Error::other)?;
+    let mut text = vec![0; header.text_len];
     stream.read_exact(&mut text).await?;
-    Ok(head.with_text(&text))
+    Ok(header.with_text(&text))
 }

@@ -11,32 +11,32 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use nova_daemon::guest::{Address, Transport};
+use nova_daemon::guest::{GuestAddress, Transport};
 use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 /// Where shims have the folders of their sandboxes: that in Go, and that in Rust. Some releases of the first use both.
-pub const FOLDERS: [&str; 2] = ["/run/vc/sbs", "/run/kata"];
+pub const DEFAULT_SHIM_DIRS: [&str; 2] = ["/run/vc/sbs", "/run/kata"];
 
 /// In the folder of a sandbox.
-const SOCKET: &str = "shim-monitor.sock";
+const MONITOR_SOCKET: &str = "shim-monitor.sock";
 /// HTTP/1.0: the answer comes in one piece and ends with the connection.
-const QUESTION: &[u8] = b"GET /agent-url HTTP/1.0\r\nHost: shim\r\n\r\n";
+const AGENT_URL_REQUEST: &[u8] = b"GET /agent-url HTTP/1.0\r\nHost: shim\r\n\r\n";
 /// The status of an answer.
-const OK: u16 = 200;
+const HTTP_OK: u16 = 200;
 /// A shim answers from memory.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest answer that is read, in bytes. The true one has a few hundred.
-const LONGEST: u64 = 16 * 1024;
+const MAX_RESPONSE_LEN: u64 = 16 * 1024;
 /// CIDs below are the hypervisor, this machine and the host.
-const FIRST_GUEST: u32 = 3;
+const MIN_GUEST_CID: u32 = 3;
 /// What fits into a socket address beside its end.
-const LONGEST_PATH: usize = 107;
+const MAX_SOCKET_PATH_LEN: usize = 107;
 
 /// Where a guest is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum GuestLocation {
     /// On AF_VSOCK.
     Vsock {
         /// Its CID.
@@ -49,16 +49,16 @@ pub enum Place {
     },
 }
 
-impl Place {
+impl GuestLocation {
     /// What to dial for a port of the guest.
     #[must_use]
-    pub fn port(&self, port: u32) -> Address {
+    pub fn port(&self, port: u32) -> GuestAddress {
         let transport = match self {
             Self::Vsock { cid } => Transport::Vsock(*cid),
             // Nobody ends one direction alone on such a connection.
             Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), vmm_uid: None, half_close: true },
         };
-        Address { transport, port }
+        GuestAddress { transport, port }
     }
 }
 
@@ -67,7 +67,7 @@ impl Place {
 pub enum ShimError {
     /// This can be no sandbox.
     #[error("{0:?} is no id of a sandbox: give the one that the container runtime uses")]
-    Id(String),
+    InvalidId(String),
     /// The sandbox is not complete, or there is none.
     #[error(
         "no shim says where the guest of sandbox {sandbox} is: {source}; it does so when the sandbox is complete, so ask again until \
@@ -80,12 +80,12 @@ pub enum ShimError {
         source: io::Error,
     },
     /// The shim says something else.
-    #[error("the shim of sandbox {sandbox} says {said:?}, which is no place where a guest with vsock can be")]
-    Unknown {
+    #[error("the shim of sandbox {sandbox} says {response:?}, which is no place where a guest with vsock can be")]
+    UnsupportedUrl {
         /// Its id.
         sandbox: String,
         /// The beginning of it.
-        said: String,
+        response: String,
     },
 }
 
@@ -93,26 +93,26 @@ pub enum ShimError {
 ///
 /// # Errors
 /// [`ShimError::NotYet`] until the sandbox is complete.
-pub async fn locate(sandbox: &str) -> Result<Place, ShimError> {
-    locate_in(&FOLDERS.map(Path::new), sandbox).await
+pub async fn locate(sandbox: &str) -> Result<GuestLocation, ShimError> {
+    locate_in(&DEFAULT_SHIM_DIRS.map(Path::new), sandbox).await
 }
 
 /// The same where the shims' folders are elsewhere, as without root.
 ///
 /// # Errors
 /// As [`locate`].
-pub async fn locate_in(folders: &[&Path], sandbox: &str) -> Result<Place, ShimError> {
-    if !is_id(sandbox) {
-        return Err(ShimError::Id(sandbox.to_owned()));
+pub async fn locate_in(dirs: &[&Path], sandbox: &str) -> Result<GuestLocation, ShimError> {
+    if !is_valid_id(sandbox) {
+        return Err(ShimError::InvalidId(sandbox.to_owned()));
     }
     let mut source = io::Error::from(io::ErrorKind::NotFound);
-    for folder in folders {
-        let asked = timeout(DEADLINE, ask(&folder.join(sandbox).join(SOCKET))).await;
-        match asked.unwrap_or_else(|late| Err(late.into())) {
-            Ok(said) => {
+    for dir in dirs {
+        let result = timeout(REQUEST_TIMEOUT, fetch_agent_url(&dir.join(sandbox).join(MONITOR_SOCKET))).await;
+        match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(response) => {
                 let unknown =
-                    || ShimError::Unknown { sandbox: sandbox.to_owned(), said: said.chars().take(200).collect() };
-                return parse(&said).ok_or_else(unknown);
+                    || ShimError::UnsupportedUrl { sandbox: sandbox.to_owned(), response: response.chars().take(200).collect() };
+                return parse_agent_url(&response).ok_or_else(unknown);
             }
             // The other folder may have it; what is there and fails says more than what is not.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -122,14 +122,14 @@ pub async fn locate_in(folders: &[&Path], sandbox: &str) -> Result<Place, ShimEr
     Err(ShimError::NotYet { sandbox: sandbox.to_owned(), source })
 }
 
-async fn ask(socket: &Path) -> io::Result<String> {
+async fn fetch_agent_url(socket: &Path) -> io::Result<String> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(QUESTION).await?;
-    let mut answer = Vec::new();
-    stream.take(LONGEST).read_to_end(&mut answer).await?;
-    let (status, body) = read(&answer).ok_or_else(|| io::Error::other("its answer is not whole, or no HTTP"))?;
+    stream.write_all(AGENT_URL_REQUEST).await?;
+    let mut raw = Vec::new();
+    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut raw).await?;
+    let (status, body) = parse_response(&raw).ok_or_else(|| io::Error::other("its answer is not whole, or no HTTP"))?;
     let text = String::from_utf8_lossy(body).trim().to_owned();
-    if status != OK {
+    if status != HTTP_OK {
         // For people: no place begins like that.
         return Ok(format!("{status} {text}"));
     }
@@ -141,48 +141,48 @@ async fn ask(socket: &Path) -> io::Result<String> {
 }
 
 /// Status and body of a whole answer.
-fn read(answer: &[u8]) -> Option<(u16, &[u8])> {
+fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
     let mut response = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(head) = response.parse(answer).ok()? else { return None };
-    let (status, body) = (response.code?, answer.get(head..)?);
-    let value = |name: &str| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-    if value("transfer-encoding").is_some() {
+    let httparse::Status::Complete(head_len) = response.parse(raw).ok()? else { return None };
+    let (status, body) = (response.code?, raw.get(head_len..)?);
+    let find_header = |name: &str| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+    if find_header("transfer-encoding").is_some() {
         return None;
     }
-    let Some(length) = value("content-length") else { return Some((status, body)) };
+    let Some(length) = find_header("content-length") else { return Some((status, body)) };
     let length: usize = std::str::from_utf8(length.value).ok()?.parse().ok()?;
     (length == body.len()).then_some((status, body))
 }
 
 /// Where `vsock://<cid>:<port>` or `hvsock://<path>:<port>` leads. The port is that of Kata's own agent.
-fn parse(url: &str) -> Option<Place> {
+fn parse_agent_url(url: &str) -> Option<GuestLocation> {
     let (scheme, rest) = url.split_once("://")?;
-    let (place, port) = rest.rsplit_once(':')?;
-    number(port)?;
+    let (target, port) = rest.rsplit_once(':')?;
+    parse_u32(port)?;
     match scheme {
         "vsock" => {
-            let cid = number(place).filter(|cid| (FIRST_GUEST..u32::MAX).contains(cid))?;
-            Some(Place::Vsock { cid })
+            let cid = parse_u32(target).filter(|cid| (MIN_GUEST_CID..u32::MAX).contains(cid))?;
+            Some(GuestLocation::Vsock { cid })
         }
         "hvsock" => {
-            let socket = PathBuf::from(place);
+            let socket = PathBuf::from(target);
             let is_plain = socket.is_absolute()
-                && place.len() <= LONGEST_PATH
-                && !place.contains(char::is_control)
+                && target.len() <= MAX_SOCKET_PATH_LEN
+                && !target.contains(char::is_control)
                 && !socket.components().any(|part| part == Component::ParentDir);
-            is_plain.then_some(Place::Hybrid { socket })
+            is_plain.then_some(GuestLocation::Hybrid { socket })
         }
         _ => None,
     }
 }
 
-fn number(text: &str) -> Option<u32> {
+fn parse_u32(text: &str) -> Option<u32> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
 /// One folder's name, and never a way to another.
-fn is_id(text: &str) -> bool {
+fn is_valid_id(text: &str) -> bool {
     (1..=128).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))
@@ -193,10 +193,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_places_of_guests_are_taken() {
-        assert_eq!(parse("vsock://2628234330:1024"), Some(Place::Vsock { cid: 2_628_234_330 }));
+    fn accepts_only_guest_urls() {
+        assert_eq!(parse_agent_url("vsock://2628234330:1024"), Some(GuestLocation::Vsock { cid: 2_628_234_330 }));
         let socket = "/run/vc/vm/x/clh.sock";
-        assert_eq!(parse(&format!("hvsock://{socket}:1024")), Some(Place::Hybrid { socket: socket.into() }));
+        assert_eq!(parse_agent_url(&format!("hvsock://{socket}:1024")), Some(GuestLocation::Hybrid { socket: socket.into() }));
         for bad in [
             "vsock://2:1024",
             "vsock://4294967295:1024",
@@ -210,25 +210,25 @@ mod tests {
             "remote:///run/x:1024",
             "/run/x:1024",
         ] {
-            assert_eq!(parse(bad), None, "{bad}");
+            assert_eq!(parse_agent_url(bad), None, "{bad}");
         }
-        assert_eq!(parse(&format!("hvsock:///{}:1024", "x".repeat(LONGEST_PATH))), None);
+        assert_eq!(parse_agent_url(&format!("hvsock:///{}:1024", "x".repeat(MAX_SOCKET_PATH_LEN))), None);
     }
 
     #[test]
-    fn an_answer_that_is_cut_is_none() {
-        let answer = b"HTTP/1.0 200 OK\r\nContent-Length: 15\r\n\r\nvsock://55:1024";
-        assert_eq!(read(answer), Some((200, &b"vsock://55:1024"[..])));
-        assert_eq!(read(&answer[..answer.len() - 3]), None, "another port, or another CID");
-        assert_eq!(read(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"), None);
-        assert_eq!(read(b"vsock://55:1024"), None);
+    fn rejects_truncated_response() {
+        let raw = b"HTTP/1.0 200 OK\r\nContent-Length: 15\r\n\r\nvsock://55:1024";
+        assert_eq!(parse_response(raw), Some((200, &b"vsock://55:1024"[..])));
+        assert_eq!(parse_response(&raw[..raw.len() - 3]), None, "another port, or another CID");
+        assert_eq!(parse_response(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"), None);
+        assert_eq!(parse_response(b"vsock://55:1024"), None);
     }
 
     #[test]
-    fn an_id_leads_to_no_other_folder() {
-        assert!(is_id("340b412c97bf1375cdda56bfa8f18c8a") && is_id("a_b.c-1"));
+    fn rejects_path_traversal_in_id() {
+        assert!(is_valid_id("340b412c97bf1375cdda56bfa8f18c8a") && is_valid_id("a_b.c-1"));
         for bad in ["", ".", "..", "../x", "a/b", "a b", "-x", &"x".repeat(129)] {
-            assert!(!is_id(bad), "{bad}");
+            assert!(!is_valid_id(bad), "{bad}");
         }
     }
 }

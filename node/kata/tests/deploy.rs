@@ -8,17 +8,17 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 /// Gives one address, whatever it is asked.
-const IPAM: &str = r#"#!/bin/sh
+const FAKE_IPAM: &str = r#"#!/bin/sh
 echo '{"ips": [{"address": "10.64.3.2/26"}]}'
 "#;
 
-fn deploy() -> PathBuf {
+fn deploy_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kata")
 }
 
 #[test]
-fn the_network_is_one_that_the_plugin_takes() {
-    let text = fs::read_to_string(deploy().join("10-nova.conflist")).expect("the network");
+fn plugin_accepts_shipped_conflist() {
+    let text = fs::read_to_string(deploy_dir().join("10-nova.conflist")).expect("the network");
     let list: Value = serde_json::from_str(&text).expect("JSON");
     let plugins = list["plugins"].as_array().expect("plugins");
     assert_eq!(plugins.len(), 1, "another one could make an interface");
@@ -31,7 +31,7 @@ fn the_network_is_one_that_the_plugin_takes() {
     let ipam = dir.path().join(plugins[0]["ipam"]["type"].as_str().expect("an IPAM plugin"));
     // By a program of its own: a file that this process has open for writing could not be started.
     let mut write = Command::new("sh");
-    write.args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""]).arg(&ipam).arg(IPAM);
+    write.args(["-c", "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\""]).arg(&ipam).arg(FAKE_IPAM);
     assert!(write.status().expect("sh").success());
     fs::write(dir.path().join("network"), network.to_string()).expect("write");
     let added = Command::new(env!("CARGO_BIN_EXE_nova-cni"))
@@ -46,19 +46,19 @@ fn the_network_is_one_that_the_plugin_takes() {
 }
 
 #[test]
-fn a_node_that_is_set_up_as_documented_gets_pods_and_these_have_a_seccomp_profile() {
+fn guide_sets_node_label_and_seccomp() {
     let read = |path: PathBuf| fs::read_to_string(path).expect("readable");
-    let guide = read(deploy().join("../../docs/kata.md"));
-    let class = read(deploy().join("runtimeclass.yaml"));
+    let guide = read(deploy_dir().join("../../docs/kata.md"));
+    let class = read(deploy_dir().join("runtimeclass.yaml"));
     let label = class.split_once("nodeSelector:\n").expect("a selector").1.trim().replace(": ", "=").replace('"', "");
     assert!(guide.contains(&format!("kubectl label node \"$node\" {label}\n")), "nothing sets {label}");
-    let settings = read(deploy().join("10-nova.toml"));
+    let settings = read(deploy_dir().join("10-nova.toml"));
     assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("\n   seccompDefault: true\n"));
 }
 
 #[test]
 fn socket_rule_denies_vsock_with_any_high_bits() {
-    let text = fs::read_to_string(deploy().join("seccomp-socket.json")).expect("the rule");
+    let text = fs::read_to_string(deploy_dir().join("seccomp-socket.json")).expect("the rule");
     let rule: Value = serde_json::from_str(&text).expect("JSON");
     let arg = &rule["args"][0];
     assert!(arg["index"] == 0 && arg["op"] == "SCMP_CMP_MASKED_EQ", "{arg}");
@@ -69,63 +69,63 @@ fn socket_rule_denies_vsock_with_any_high_bits() {
 }
 
 /// Adds programs to a file system whose first program is a link to this.
-fn add(root: &Path, init: &str) -> Output {
+fn add_to_guest(root: &Path, init: &str) -> Output {
     let programs = root.join("programs");
-    for folder in [&programs, &root.join("fs/sbin")] {
-        fs::create_dir_all(folder).expect("a folder");
+    for dir in [&programs, &root.join("fs/sbin")] {
+        fs::create_dir_all(dir).expect("a folder");
     }
     for program in ["nova-init", "nova-relay", "nova-shim"] {
         fs::write(programs.join(program), program).expect("write");
     }
     symlink(init, root.join("fs/sbin/init")).expect("linked");
-    let output = Command::new(deploy().join("add-to-guest.sh")).arg(root.join("fs")).arg(&programs).output();
+    let output = Command::new(deploy_dir().join("add-to-guest.sh")).arg(root.join("fs")).arg(&programs).output();
     output.expect("the script starts")
 }
 
 /// The program that a line starts, as a file in the guest.
-fn started_by(line: &str, root: &Path) -> PathBuf {
+fn program_path(line: &str, root: &Path) -> PathBuf {
     let program = line.split(['=', '(', ' ']).find(|word| word.starts_with("/nova/")).expect("a program of ours");
     root.join("fs").join(program.trim_start_matches('/'))
 }
 
 #[test]
-fn in_a_guest_with_systemd_nova_init_is_a_service_of_katas_target() {
+fn installs_systemd_service() {
     let root = tempfile::tempdir().expect("dir");
     let units = root.path().join("fs/usr/lib/systemd/system");
     fs::create_dir_all(&units).expect("a folder");
     fs::write(units.join("kata-containers.target"), "").expect("write");
-    let output = add(root.path(), "/usr/lib/systemd/systemd");
+    let output = add_to_guest(root.path(), "/usr/lib/systemd/systemd");
     assert!(output.status.success(), "{output:?}");
     let service = fs::read_to_string(units.join("kata-containers.target.wants/nova-init.service")).expect("wanted");
     let line = service.lines().find(|line| line.starts_with("ExecStart=")).expect("a command");
-    assert!(started_by(line, root.path()).exists() && line.ends_with("--config vsock:15079"), "{line}");
+    assert!(program_path(line, root.path()).exists() && line.ends_with("--config vsock:15079"), "{line}");
     assert!(!root.path().join("fs/init").exists(), "systemd starts everything");
 }
 
 #[test]
-fn in_a_guest_without_systemd_nova_init_starts_before_katas_agent() {
+fn wraps_init_without_systemd() {
     let root = tempfile::tempdir().expect("dir");
-    let first = add(root.path(), "/usr/bin/kata-agent");
+    let first = add_to_guest(root.path(), "/usr/bin/kata-agent");
     let guest = root.path().join("fs");
-    let again = Command::new(deploy().join("add-to-guest.sh")).args([&guest, &root.path().join("programs")]).output();
-    for output in [first, again.expect("the script starts")] {
+    let second = Command::new(deploy_dir().join("add-to-guest.sh")).args([&guest, &root.path().join("programs")]).output();
+    for output in [first, second.expect("the script starts")] {
         assert!(output.status.success(), "{output:?}");
     }
     // Of a disk the kernel starts the one, of an initrd the other.
-    for started in ["sbin/init", "init"] {
-        let script = fs::read_to_string(guest.join(started)).expect("the first program");
+    for init_path in ["sbin/init", "init"] {
+        let script = fs::read_to_string(guest.join(init_path)).expect("the first program");
         let line = script.lines().find(|line| line.contains("--config vsock:15079")).expect("a command");
-        assert!(started_by(line, root.path()).exists(), "{line}");
-        let next = script.lines().find(|line| line.starts_with("exec ")).expect("what goes on");
-        let agent = fs::read_link(started_by(next, root.path())).expect("moved, not copied");
-        assert_eq!(agent, Path::new("/usr/bin/kata-agent"), "{next}");
+        assert!(program_path(line, root.path()).exists(), "{line}");
+        let exec_line = script.lines().find(|line| line.starts_with("exec ")).expect("what goes on");
+        let agent = fs::read_link(program_path(exec_line, root.path())).expect("moved, not copied");
+        assert_eq!(agent, Path::new("/usr/bin/kata-agent"), "{exec_line}");
     }
 }
 
 #[test]
-fn a_folder_that_is_no_guest_is_left_as_it_is() {
+fn rejects_dir_that_is_not_a_rootfs() {
     let empty = tempfile::tempdir().expect("dir");
-    let output = Command::new(deploy().join("add-to-guest.sh")).args([empty.path(), empty.path()]).output();
+    let output = Command::new(deploy_dir().join("add-to-guest.sh")).args([empty.path(), empty.path()]).output();
     assert!(!output.expect("the script starts").status.success());
     assert_eq!(fs::read_dir(empty.path()).expect("a folder").count(), 0);
 }

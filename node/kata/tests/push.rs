@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use nova_kata::push::{Distrust, Outcome, push};
-use nova_kata::shim::Place;
-use nova_proto::push::{Answer, HEAD_LEN, parse_head};
+use nova_kata::push::{UntrustedGuestError, PushOutcome, push};
+use nova_kata::shim::GuestLocation;
+use nova_proto::push::{PushResponse, HEADER_LEN, parse_header};
 use serde_json::json;
 use tempfile::TempDir;
 
 /// For everything, also on a machine that does ten other things.
-const PATIENCE: Duration = Duration::from_secs(80);
+const TIMEOUT: Duration = Duration::from_secs(80);
 
 /// A muxer whose guest does with each connection what `guest` does.
-fn muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> Place {
+fn spawn_muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> GuestLocation {
     let socket = dir.join("muxer.sock");
     let listener = UnixListener::bind(&socket).expect("bound");
     std::thread::spawn(move || {
@@ -33,57 +33,57 @@ fn muxer(dir: &Path, guest: impl Fn(UnixStream) + Send + 'static) -> Place {
             guest(stream);
         }
     });
-    Place::Hybrid { socket }
+    GuestLocation::Hybrid { socket }
 }
 
 /// The guest takes a whole configuration and answers it.
-fn answers(answer: Option<Answer>) -> impl Fn(UnixStream) + Send + 'static {
+fn respond_with(response: Option<PushResponse>) -> impl Fn(UnixStream) + Send + 'static {
     move |mut stream| {
         stream.write_all(b"OK 1073741824\n").expect("accepted");
-        let mut head = [0; HEAD_LEN];
-        stream.read_exact(&mut head).expect("a head");
-        let mut text = vec![0; parse_head(head).expect("a length")];
+        let mut header = [0; HEADER_LEN];
+        stream.read_exact(&mut header).expect("a head");
+        let mut text = vec![0; parse_header(header).expect("a length")];
         stream.read_exact(&mut text).expect("a text");
         assert_eq!(text, b"{}");
-        if let Some(answer) = &answer {
-            stream.write_all(&answer.encode()).expect("answered");
+        if let Some(response) = &response {
+            stream.write_all(&response.encode()).expect("answered");
         }
     }
 }
 
-async fn pushed(answer: Option<Answer>) -> Outcome {
+async fn push_with_response(response: Option<PushResponse>) -> PushOutcome {
     let dir = tempfile::tempdir().expect("dir");
-    push(&muxer(dir.path(), answers(answer)), b"{}", PATIENCE).await
+    push(&spawn_muxer(dir.path(), respond_with(response)), b"{}", TIMEOUT).await
 }
 
 #[tokio::test]
-async fn whoever_was_not_the_first_is_told_to_destroy_the_vm() {
-    let outcome = pushed(Some(Answer::Taken)).await;
-    assert!(matches!(outcome, Outcome::DestroyVm(Distrust::SomebodyElseWasFirst)), "{outcome:?}");
+async fn distrusts_already_configured_guest() {
+    let outcome = push_with_response(Some(PushResponse::AlreadyConfigured)).await;
+    assert!(matches!(outcome, PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured)), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn a_guest_that_took_its_token_and_says_nothing_is_not_trusted_either() {
-    let outcome = pushed(None).await;
-    assert!(matches!(outcome, Outcome::DestroyVm(Distrust::NoAnswer(_))), "{outcome:?}");
+async fn distrusts_guest_without_response() {
+    let outcome = push_with_response(None).await;
+    assert!(matches!(outcome, PushOutcome::DestroyVm(UntrustedGuestError::NoResponse(_))), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn a_mistake_comes_back_as_the_guest_says_it() {
-    let outcome = pushed(Some(Answer::Refused("relay_uid is 0".into()))).await;
-    assert!(matches!(&outcome, Outcome::Refused(why) if why == "relay_uid is 0"), "{outcome:?}");
-    assert!(matches!(pushed(Some(Answer::Ready)).await, Outcome::Ready));
+async fn returns_guest_rejection_message() {
+    let outcome = push_with_response(Some(PushResponse::Rejected("relay_uid is 0".into()))).await;
+    assert!(matches!(&outcome, PushOutcome::Rejected(message) if message == "relay_uid is 0"), "{outcome:?}");
+    assert!(matches!(push_with_response(Some(PushResponse::Ready)).await, PushOutcome::Ready));
 }
 
 #[tokio::test]
-async fn a_guest_that_never_listened_was_told_nothing() {
+async fn reports_unreachable_guest() {
     let dir = tempfile::tempdir().expect("dir");
     // As muxers do when nobody listens in the guest.
-    let place = muxer(dir.path(), drop);
-    let outcome = push(&place, b"{}", Duration::from_secs(1)).await;
-    assert!(matches!(outcome, Outcome::Unreachable(_)), "{outcome:?}");
-    let empty = push(&place, b"", Duration::from_secs(1)).await;
-    assert!(matches!(empty, Outcome::Refused(_)), "{empty:?}");
+    let location = spawn_muxer(dir.path(), drop);
+    let outcome = push(&location, b"{}", Duration::from_secs(1)).await;
+    assert!(matches!(outcome, PushOutcome::Unreachable(_)), "{outcome:?}");
+    let empty = push(&location, b"", Duration::from_secs(1)).await;
+    assert!(matches!(empty, PushOutcome::Rejected(_)), "{empty:?}");
 }
 
 /// A guest whose nova-init waits for its configuration. It ends with the test.
@@ -93,18 +93,18 @@ struct Guest {
 }
 
 impl Guest {
-    fn start(programs: &Path) -> Self {
+    fn start(bin_dir: &Path) -> Self {
         let dir = tempfile::tempdir().expect("dir");
         let inbox = format!("unix:{}", dir.path().join("inbox").display());
         let mut init = Command::new("unshare");
-        init.arg("-Urn").arg(programs.join("nova-init")).args(["--config", &inbox]);
+        init.arg("-Urn").arg(bin_dir.join("nova-init")).args(["--config", &inbox]);
         Self { init: init.spawn().expect("unshare must start"), dir }
     }
 
     /// Its muxer: what is dialled before the guest listens is closed.
-    fn place(&self) -> Place {
+    fn location(&self) -> GuestLocation {
         let inbox = self.dir.path().join("inbox");
-        muxer(self.dir.path(), move |mut host| {
+        spawn_muxer(self.dir.path(), move |mut host| {
             let Ok(mut guest) = UnixStream::connect(&inbox) else { return };
             host.write_all(b"OK 1073741824\n").expect("accepted");
             let (mut from_guest, mut to_host) = (guest.try_clone().expect("a copy"), host.try_clone().expect("a copy"));
@@ -129,28 +129,28 @@ impl Drop for Guest {
 }
 
 /// The folder of nova-init and nova-relay, which `cargo test --workspace` builds beside our own program.
-fn programs() -> PathBuf {
-    let folder = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().expect("a folder").to_owned();
-    let is_there = ["nova-init", "nova-relay"].iter().all(|program| folder.join(program).exists());
-    assert!(is_there, "nova-init or nova-relay is missing: run `cargo test --workspace`");
-    folder
+fn find_bin_dir() -> PathBuf {
+    let dir = Path::new(env!("CARGO_BIN_EXE_nova-cni")).parent().expect("a folder").to_owned();
+    let exists = ["nova-init", "nova-relay"].iter().all(|program| dir.join(program).exists());
+    assert!(exists, "nova-init or nova-relay is missing: run `cargo test --workspace`");
+    dir
 }
 
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
-async fn a_real_guest_serves_by_what_the_agent_pushed_and_tells_the_next_one_so() {
-    let programs = programs();
-    let guest = Guest::start(&programs);
-    let place = guest.place();
+async fn real_guest_accepts_only_first_push() {
+    let bin_dir = find_bin_dir();
+    let guest = Guest::start(&bin_dir);
+    let location = guest.location();
     let config = json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
         "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
-        "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": programs.join("nova-relay"), "ready_timeout_s": 60,
+        "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": bin_dir.join("nova-relay"), "ready_timeout_s": 60,
     });
     let config = config.to_string();
-    let first = push(&place, config.as_bytes(), PATIENCE).await;
-    assert!(matches!(first, Outcome::Ready), "{first:?}");
+    let first = push(&location, config.as_bytes(), TIMEOUT).await;
+    assert!(matches!(first, PushOutcome::Ready), "{first:?}");
     assert!(guest.dir.path().join("guest_15080").exists(), "the relay listens");
-    let second = push(&place, config.as_bytes(), PATIENCE).await;
-    assert!(matches!(second, Outcome::DestroyVm(Distrust::SomebodyElseWasFirst)), "{second:?}");
+    let second = push(&location, config.as_bytes(), TIMEOUT).await;
+    assert!(matches!(second, PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured)), "{second:?}");
 }

@@ -24,17 +24,17 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 /// The port of `https`.
-const PORT: u16 = 443;
+const HTTPS_PORT: u16 = 443;
 /// Longest file that is read, in bytes.
-const LONGEST_FILE: u64 = 1 << 20;
+const MAX_FILE_SIZE: u64 = 1 << 20;
 /// Longest answer, or event of a watch, in bytes.
-const LONGEST_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_SIZE: usize = 64 << 20;
 /// Longest time until an answer begins.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the API server lets a watch last, in seconds.
 pub const WATCH_SECONDS: u64 = 300;
 /// Longest silence: a watch has ended by then, or the connection is dead.
-const SILENCE: Duration = Duration::from_secs(WATCH_SECONDS + 30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 
 /// Why the API server gives no answer that can be used.
 #[derive(Debug, Error)]
@@ -44,13 +44,13 @@ pub enum ApiError {
     File(#[from] ReadError),
     /// A file has something else in it.
     #[error("{path} has no {what}; write it there", path = .0.display(), what = .1)]
-    Content(PathBuf, &'static str),
+    InvalidFile(PathBuf, &'static str),
     /// The API server does not answer, or breaks off.
     #[error("the API server at {0} cannot be asked: {1}")]
     Unreachable(Authority, String),
     /// It has no such resource.
     #[error("the API server knows no such resource")]
-    Absent,
+    NotFound,
     /// It remembers no changes since that version.
     #[error("the API server has forgotten this version")]
     Gone,
@@ -61,7 +61,7 @@ pub enum ApiError {
 
 /// An API server, and who asks.
 #[derive(Debug, Clone)]
-pub struct Api {
+pub struct ApiClient {
     /// Its host, and its port unless that is 443.
     pub server: Authority,
     /// PEM file of the CA that vouches for it.
@@ -70,16 +70,16 @@ pub struct Api {
     pub token: PathBuf,
 }
 
-impl Api {
+impl ApiClient {
     /// Asks for a path with its query.
     ///
     /// # Errors
     /// When there is no answer, or one with another status than 200.
-    pub async fn get(&self, path: &str) -> Result<Answer, ApiError> {
-        timeout(PATIENCE, self.ask(path)).await.unwrap_or_else(|_| Err(self.unreachable("no answer in time")))
+    pub async fn get(&self, path: &str) -> Result<ApiResponse, ApiError> {
+        timeout(REQUEST_TIMEOUT, self.send(path)).await.unwrap_or_else(|_| Err(self.unreachable("no answer in time")))
     }
 
-    async fn ask(&self, path: &str) -> Result<Answer, ApiError> {
+    async fn send(&self, path: &str) -> Result<ApiResponse, ApiError> {
         let mut connection = self.connect().await?;
         let request = Request::get(path)
             .header(HOST, self.server.as_str())
@@ -87,13 +87,13 @@ impl Api {
             .header(AUTHORIZATION, self.authorization()?)
             .body(Empty::new())
             .map_err(|error| self.unreachable(error))?;
-        let answer = connection.send_request(request).await.map_err(|error| self.unreachable(error))?;
-        match answer.status() {
+        let response = connection.send_request(request).await.map_err(|error| self.unreachable(error))?;
+        match response.status() {
             StatusCode::OK => {
                 let server = self.server.clone();
-                Ok(Answer { server, body: answer.into_body(), read: Vec::new(), _connection: connection })
+                Ok(ApiResponse { server, body: response.into_body(), buffer: Vec::new(), _connection: connection })
             }
-            StatusCode::NOT_FOUND => Err(ApiError::Absent),
+            StatusCode::NOT_FOUND => Err(ApiError::NotFound),
             StatusCode::GONE => Err(ApiError::Gone),
             status => Err(ApiError::Status(status)),
         }
@@ -102,8 +102,8 @@ impl Api {
     async fn connect(&self) -> Result<SendRequest<Empty<Bytes>>, ApiError> {
         let host = self.server.host().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(|error| self.unreachable(error))?;
-        let tls = TlsConnector::from(Arc::new(self.trust()?));
-        let port = self.server.port_u16().unwrap_or(PORT);
+        let tls = TlsConnector::from(Arc::new(self.tls_config()?));
+        let port = self.server.port_u16().unwrap_or(HTTPS_PORT);
         let stream = TcpStream::connect((host, port)).await.map_err(|error| self.unreachable(error))?;
         let stream = tls.connect(name, stream).await.map_err(|error| self.unreachable(error))?;
         let (sender, connection) =
@@ -113,15 +113,15 @@ impl Api {
         Ok(sender)
     }
 
-    fn trust(&self) -> Result<ClientConfig, ApiError> {
-        let text = file_watch::read(&self.ca, LONGEST_FILE)?;
-        let useless = || content(&self.ca, "certificate of a CA");
+    fn tls_config(&self) -> Result<ClientConfig, ApiError> {
+        let text = file_watch::read(&self.ca, MAX_FILE_SIZE)?;
+        let invalid_ca = || invalid_file(&self.ca, "certificate of a CA");
         let certificates: Vec<_> =
-            CertificateDer::pem_slice_iter(&text).collect::<Result<_, _>>().map_err(|_| useless())?;
+            CertificateDer::pem_slice_iter(&text).collect::<Result<_, _>>().map_err(|_| invalid_ca())?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
         if roots.is_empty() {
-            return Err(useless());
+            return Err(invalid_ca());
         }
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -130,70 +130,70 @@ impl Api {
     }
 
     fn authorization(&self) -> Result<HeaderValue, ApiError> {
-        let token = file_watch::read(&self.token, LONGEST_FILE)?;
+        let token = file_watch::read(&self.token, MAX_FILE_SIZE)?;
         let value = [b"Bearer ".as_slice(), token.trim_ascii()].concat();
-        let mut value = HeaderValue::from_bytes(&value).map_err(|_| content(&self.token, "token"))?;
+        let mut value = HeaderValue::from_bytes(&value).map_err(|_| invalid_file(&self.token, "token"))?;
         value.set_sensitive(true);
         Ok(value)
     }
 
-    fn unreachable(&self, problem: impl std::fmt::Display) -> ApiError {
-        ApiError::Unreachable(self.server.clone(), problem.to_string())
+    fn unreachable(&self, cause: impl std::fmt::Display) -> ApiError {
+        ApiError::Unreachable(self.server.clone(), cause.to_string())
     }
 }
 
 /// An answer that may go on for minutes.
-pub struct Answer {
+pub struct ApiResponse {
     server: Authority,
     body: Incoming,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
     _connection: SendRequest<Empty<Bytes>>,
 }
 
-impl Answer {
+impl ApiResponse {
     /// The whole answer.
     ///
     /// # Errors
     /// When it breaks off or has no end.
-    pub async fn whole(mut self) -> Result<Vec<u8>, ApiError> {
-        while self.more().await? {}
-        Ok(self.read)
+    pub async fn read_to_end(mut self) -> Result<Vec<u8>, ApiError> {
+        while self.fill_buffer().await? {}
+        Ok(self.buffer)
     }
 
     /// The next line; none at the end.
     ///
     /// # Errors
     /// When the answer breaks off, or the line has no end.
-    pub async fn line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
-        let mut seen = 0;
+    pub async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+        let mut scanned = 0;
         loop {
-            if let Some(length) = self.read[seen..].iter().position(|byte| *byte == b'\n') {
-                let rest = self.read.split_off(seen + length + 1);
-                return Ok(Some(std::mem::replace(&mut self.read, rest)));
+            if let Some(length) = self.buffer[scanned..].iter().position(|byte| *byte == b'\n') {
+                let rest = self.buffer.split_off(scanned + length + 1);
+                return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
-            seen = self.read.len();
-            if !self.more().await? {
+            scanned = self.buffer.len();
+            if !self.fill_buffer().await? {
                 return Ok(None);
             }
         }
     }
 
     /// Reads on; false at the end.
-    async fn more(&mut self) -> Result<bool, ApiError> {
-        let failed = |problem: String| ApiError::Unreachable(self.server.clone(), problem);
+    async fn fill_buffer(&mut self) -> Result<bool, ApiError> {
+        let read_error = |cause: String| ApiError::Unreachable(self.server.clone(), cause);
         let frame =
-            timeout(SILENCE, self.body.frame()).await.map_err(|_| failed("it says nothing any more".to_owned()))?;
+            timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(|_| read_error("it says nothing any more".to_owned()))?;
         let Some(frame) = frame else { return Ok(false) };
-        let frame = frame.map_err(|error| failed(error.to_string()))?;
+        let frame = frame.map_err(|error| read_error(error.to_string()))?;
         let data = frame.data_ref().map(|data| &data[..]).unwrap_or_default();
-        if self.read.len() + data.len() > LONGEST_ANSWER {
-            return Err(failed(format!("it says more than {LONGEST_ANSWER} bytes at once")));
+        if self.buffer.len() + data.len() > MAX_RESPONSE_SIZE {
+            return Err(read_error(format!("it says more than {MAX_RESPONSE_SIZE} bytes at once")));
         }
-        self.read.extend_from_slice(data);
+        self.buffer.extend_from_slice(data);
         Ok(true)
     }
 }
 
-fn content(path: &Path, what: &'static str) -> ApiError {
-    ApiError::Content(path.to_owned(), what)
+fn invalid_file(path: &Path, expected: &'static str) -> ApiError {
+    ApiError::InvalidFile(path.to_owned(), expected)
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use nova_daemon::file_watch;
-use nova_daemon::file_watch::{ReadError, Versions};
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::{ReadError, FileVersions};
+use nova_daemon::part::Component;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,7 +15,7 @@ use rustls::sign::CertifiedKey;
 use thiserror::Error;
 
 /// Longest file that is read, in bytes.
-const LONGEST: u64 = 1 << 20;
+const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// Why the files cannot be used.
 #[derive(Debug, Error)]
@@ -38,57 +38,57 @@ pub enum CertificateError {
 
 /// A certificate with its key, as the files say now.
 #[derive(Debug)]
-pub struct Certificate {
+pub struct CertificateResolver {
     chain: PathBuf,
     key: PathBuf,
     current: ArcSwapOption<CertifiedKey>,
 }
 
-impl Certificate {
+impl CertificateResolver {
     /// Reads a chain and its key.
     ///
     /// # Errors
     /// When they cannot be used.
     pub fn open(chain: PathBuf, key: PathBuf) -> Result<Self, CertificateError> {
-        let new = Self { chain, key, current: ArcSwapOption::empty() };
-        new.current.store(Some(Arc::new(new.read()?)));
-        Ok(new)
+        let resolver = Self { chain, key, current: ArcSwapOption::empty() };
+        resolver.current.store(Some(Arc::new(resolver.load()?)));
+        Ok(resolver)
     }
 
-    fn read(&self) -> Result<CertifiedKey, CertificateError> {
+    fn load(&self) -> Result<CertifiedKey, CertificateError> {
         let not_pem = |path: &PathBuf, section| CertificateError::NotPem(path.clone(), section);
-        let text = file_watch::read(&self.chain, LONGEST)?;
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(&text)
+        let pem = file_watch::read(&self.chain, MAX_FILE_SIZE)?;
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(&pem)
             .collect::<Result<_, _>>()
             .map_err(|_| not_pem(&self.chain, "certificate"))?;
         if chain.is_empty() {
             return Err(not_pem(&self.chain, "certificate"));
         }
-        let text = file_watch::read(&self.key, LONGEST)?;
-        let key = PrivateKeyDer::from_pem_slice(&text).map_err(|_| not_pem(&self.key, "private key"))?;
+        let pem = file_watch::read(&self.key, MAX_FILE_SIZE)?;
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| not_pem(&self.key, "private key"))?;
         CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())
             .map_err(|problem| CertificateError::Mismatch { path: self.chain.clone(), problem })
     }
 }
 
-impl ResolvesServerCert for Certificate {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.current.load_full()
     }
 }
 
-impl Part for Certificate {
+impl Component for CertificateResolver {
     fn name(&self) -> String {
         "certificate".to_owned()
     }
 
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         file_watch::versions([self.chain.clone(), self.key.clone()])
     }
 
     fn reload(&self) -> Result<(), String> {
-        let new = self.read().map_err(|error| format!("{error}; the certificate of before stays"))?;
-        self.current.store(Some(Arc::new(new)));
+        let certified_key = self.load().map_err(|error| format!("{error}; the certificate of before stays"))?;
+        self.current.store(Some(Arc::new(certified_key)));
         Ok(())
     }
 }

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use http::uri::Authority;
-use nova_admission::api::Api;
-use nova_admission::certificate::Certificate;
-use nova_admission::pod::Site;
+use nova_admission::api::ApiClient;
+use nova_admission::certificate::CertificateResolver;
+use nova_admission::pod::ClusterConfig;
 use nova_admission::server::{self, Webhook};
-use nova_admission::table::Table;
-use nova_admission::watch::Follower;
-use nova_alloc::wipe_blocks_of_this_thread;
+use nova_admission::table::PolicyTable;
+use nova_admission::watch::PolicyWatcher;
+use nova_alloc::enable_wipe_on_free;
 use nova_daemon::config::SandboxConfig;
-use nova_daemon::part::Parts;
+use nova_daemon::part::ComponentRegistry;
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::{self, Ending};
+use nova_daemon::process::{self, ShutdownSignal};
 use nova_daemon::sandbox::{Sandbox, SandboxError};
 
 #[global_allocator]
-static ALLOCATOR: nova_alloc::Allocator = nova_alloc::Allocator;
+static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
 
 /// Tells authors of pods and policies what is wrong with the socket that they ask for.
 #[derive(Parser)]
@@ -38,13 +38,13 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Answer the API server: a validating webhook for pods and endpointpolicies
-    Serve(Serve),
+    Serve(ServeArgs),
     /// Keep a file that says which policy counts for each service, for whoever places pods
-    Policies(Policies),
+    Policies(PoliciesArgs),
 }
 
 #[derive(Args)]
-struct Serve {
+struct ServeArgs {
     /// Address and port to listen on; with port 0 any that is free. Standard output says which
     #[arg(long, default_value = "[::]:8443")]
     listen: SocketAddr,
@@ -63,7 +63,7 @@ struct Serve {
 }
 
 #[derive(Args)]
-struct Policies {
+struct PoliciesArgs {
     /// The file to keep; it is replaced as a whole
     #[arg(long)]
     file: PathBuf,
@@ -91,18 +91,18 @@ fn main() -> ExitCode {
 /// Everything runs on this one thread, and what it frees is wiped: the key and the token go through buffers of libraries.
 fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     privileges::drop(CapabilitySet::empty(), None)?;
-    wipe_blocks_of_this_thread();
+    enable_wipe_on_free();
     process::log_to_stderr().map_err(|error| anyhow::anyhow!("logging cannot be set up: {error}"))?;
     confine(&command, allow_no_landlock)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut ending = Ending::watch()?;
+        let mut shutdown = ShutdownSignal::install()?;
         match command {
-            Command::Serve(options) => serve(options, &mut ending).await,
+            Command::Serve(options) => serve(options, &mut shutdown).await,
             Command::Policies(options) => {
                 tokio::select! {
-                    never = follow(options) => match never {},
-                    () = ending.wait() => Ok(()),
+                    never = watch_policies(options) => match never {},
+                    () = shutdown.wait() => Ok(()),
                 }
             }
         }
@@ -131,22 +131,22 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
         Err(SandboxError::NoLandlock) => {
             anyhow::bail!("Landlock is not available; enable it, or pass --allow-no-landlock")
         }
-        entered => Ok(entered.map(drop)?),
+        result => Ok(result.map(drop)?),
     }
 }
 
-async fn serve(options: Serve, ending: &mut Ending) -> anyhow::Result<()> {
-    let certificate = Arc::new(Certificate::open(options.certificate, options.key)?);
+async fn serve(options: ServeArgs, shutdown: &mut ShutdownSignal) -> anyhow::Result<()> {
+    let certificate = Arc::new(CertificateResolver::open(options.certificate, options.key)?);
     let tls = server::acceptor(Arc::clone(&certificate))?;
     let listener =
         server::listen(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
     writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
-    tokio::spawn(Parts::new(vec![certificate]).follow());
-    let webhook = Webhook::new(Site { driver: options.driver, machines: options.machines });
-    server::serve(listener, tls, Arc::new(webhook), ending.wait()).await;
+    tokio::spawn(ComponentRegistry::new(vec![certificate]).watch());
+    let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines });
+    server::serve(listener, tls, Arc::new(webhook), shutdown.wait()).await;
     Ok(())
 }
 
-async fn follow(Policies { file, server, ca, token }: Policies) -> std::convert::Infallible {
-    Follower::new(Api { server, ca, token }, |table: &Table| table.write(&file)).run().await
+async fn watch_policies(PoliciesArgs { file, server, ca, token }: PoliciesArgs) -> std::convert::Infallible {
+    PolicyWatcher::new(ApiClient { server, ca, token }, |table: &PolicyTable| table.write(&file)).run().await
 }

@@ -25,7 +25,7 @@ pub struct Metadata {
 impl Metadata {
     /// Whether it is being deleted. Whoever cleans up after it changes it once more, and must be able to.
     #[must_use]
-    pub fn is_ending(&self) -> bool {
+    pub fn is_deleting(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 }

@@ -8,62 +8,62 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 /// Most connections at a time.
-const PLACES: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 /// How long one may be silent even then. So a crowd of callers waits for its turn instead of taking each other's places.
-const GRACE: Duration = Duration::from_millis(250);
+const MIN_IDLE_TIME: Duration = Duration::from_millis(250);
 
 /// When a connection has come, or asked last.
 #[derive(Clone)]
-pub(crate) struct Heard(Arc<Mutex<Instant>>);
+pub(crate) struct LastActive(Arc<Mutex<Instant>>);
 
-impl Heard {
+impl LastActive {
     /// It asks now.
-    pub(crate) fn again(&self) {
+    pub(crate) fn touch(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    fn at(&self) -> Instant {
+    fn get(&self) -> Instant {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The connections that are served.
 #[derive(Default)]
-pub(crate) struct Places {
+pub(crate) struct ConnectionSet {
     tasks: JoinSet<()>,
-    taken: Vec<(AbortHandle, Heard)>,
+    entries: Vec<(AbortHandle, LastActive)>,
 }
 
-impl Places {
-    pub(crate) fn have_room(&self) -> bool {
-        self.tasks.len() < PLACES
+impl ConnectionSet {
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.tasks.len() < MAX_CONNECTIONS
     }
 
     /// Serves one more, which says when it is asked something.
-    pub(crate) fn take<T>(&mut self, connection: impl FnOnce(Heard) -> T)
+    pub(crate) fn spawn<T>(&mut self, connection: impl FnOnce(LastActive) -> T)
     where
         T: Future<Output = ()> + Send + 'static,
     {
-        self.taken.retain(|(task, _)| !task.is_finished());
-        let heard = Heard(Arc::new(Mutex::new(Instant::now())));
-        self.taken.push((self.tasks.spawn(connection(heard.clone())), heard));
+        self.entries.retain(|(task, _)| !task.is_finished());
+        let last_active = LastActive(Arc::new(Mutex::new(Instant::now())));
+        self.entries.push((self.tasks.spawn(connection(last_active.clone())), last_active));
     }
 
     /// Waits until there may be more room. If there is none, makes some.
-    pub(crate) async fn change(&mut self) {
-        if !self.have_room()
-            && let Some((longest, heard)) = self.taken.iter().min_by_key(|(_, heard)| heard.at())
+    pub(crate) async fn make_room(&mut self) {
+        if !self.has_capacity()
+            && let Some((idlest, last_active)) = self.entries.iter().min_by_key(|(_, last_active)| last_active.get())
         {
-            let end = heard.at() + GRACE;
-            if Instant::now() < end {
+            let evictable_at = last_active.get() + MIN_IDLE_TIME;
+            if Instant::now() < evictable_at {
                 tokio::select! {
                     _ = self.tasks.join_next() => {}
-                    () = sleep_until(end) => {}
+                    () = sleep_until(evictable_at) => {}
                 }
                 return;
             }
             tracing::debug!("all places are taken; the connection that has been silent longest ends");
-            longest.abort();
+            idlest.abort();
         }
         if self.tasks.join_next().await.is_none() {
             pending::<()>().await;
@@ -71,7 +71,7 @@ impl Places {
     }
 
     /// Waits until all have ended.
-    pub(crate) async fn empty(&mut self) {
+    pub(crate) async fn join_all(&mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
 }
@@ -85,28 +85,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn when_all_are_taken_the_one_that_is_silent_longest_goes() {
-        let mut places = Places::default();
-        let mut callers = Vec::new();
-        while places.have_room() {
-            let (open, end) = oneshot::channel::<()>();
-            places.take(|heard| {
-                callers.push((heard, end));
+    async fn evicts_longest_idle_when_full() {
+        let mut connections = ConnectionSet::default();
+        let mut clients = Vec::new();
+        while connections.has_capacity() {
+            let (open, rx) = oneshot::channel::<()>();
+            connections.spawn(|last_active| {
+                clients.push((last_active, rx));
                 async move {
                     let _open = open;
                     pending::<()>().await;
                 }
             });
         }
-        callers[0].0.again();
-        let room = async {
-            while !places.have_room() {
-                places.change().await;
+        clients[0].0.touch();
+        let evict = async {
+            while !connections.has_capacity() {
+                connections.make_room().await;
             }
         };
-        timeout(Duration::from_secs(60), room).await.expect("one goes");
-        let is_gone = |end: &mut oneshot::Receiver<()>| end.try_recv() == Err(TryRecvError::Closed);
-        let gone: Vec<_> = callers.iter_mut().map(|(_, end)| is_gone(end)).collect();
-        assert!(gone[1] && gone.iter().filter(|gone| **gone).count() == 1, "{gone:?}");
+        timeout(Duration::from_secs(60), evict).await.expect("one goes");
+        let is_closed = |rx: &mut oneshot::Receiver<()>| rx.try_recv() == Err(TryRecvError::Closed);
+        let closed: Vec<_> = clients.iter_mut().map(|(_, rx)| is_closed(rx)).collect();
+        assert!(closed[1] && closed.iter().filter(|closed| **closed).count() == 1, "{closed:?}");
     }
 }

@@ -4,7 +4,7 @@ use nova_proto::uds;
 use serde::Deserialize;
 
 use crate::meta::Metadata;
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{RejectReason, Rejection};
 
 /// Its API group.
 pub const GROUP: &str = "config.aether.io";
@@ -15,7 +15,7 @@ pub const KIND: &str = "EndpointPolicy";
 /// What the API server calls its objects in paths.
 pub const PLURAL: &str = "endpointpolicies";
 /// The fewest and the most characters of `udsSocket`. They belong to the API: other programs that know it would refuse more.
-pub const SOCKET_CHARS: (usize, usize) = (3, 64);
+pub const SOCKET_LEN_BOUNDS: (usize, usize) = (3, 64);
 
 /// A policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -56,29 +56,29 @@ impl EndpointPolicy {
     ///
     /// # Errors
     /// The first thing that is wrong.
-    pub fn judge(&self) -> Result<Delivery<'_>, Refusal> {
-        let of_target = |problem: &str| Refusal::new(Reason::Target, problem);
+    pub fn validate(&self) -> Result<Delivery<'_>, Rejection> {
+        let bad_target = |message: &str| Rejection::new(RejectReason::BadTarget, message);
         let Some(Spec { target_ref, uds_socket }) = &self.spec else {
-            return Err(of_target("the policy has no spec; write spec.targetRef and spec.udsSocket"));
+            return Err(bad_target("the policy has no spec; write spec.targetRef and spec.udsSocket"));
         };
         // Where Kubernetes takes a group, that of services is the empty one. People also write its name.
         if target_ref.kind != "Service" || !["", "core"].contains(&target_ref.group.as_str()) {
-            return Err(of_target("spec.targetRef is no service; write kind: Service, and no group"));
+            return Err(bad_target("spec.targetRef is no service; write kind: Service, and no group"));
         }
         if target_ref.name.is_empty() {
-            return Err(of_target(
+            return Err(bad_target(
                 "spec.targetRef names no service; write its name, which is one of the policy's namespace",
             ));
         }
-        let (least, most) = SOCKET_CHARS;
-        if !(least..=most).contains(&uds_socket.chars().count()) {
-            let problem = format!(
-                "spec.udsSocket is {uds_socket:?}: write <volume>/<file>, such as uds/app.sock, with {least} to {most} characters"
+        let (min, max) = SOCKET_LEN_BOUNDS;
+        if !(min..=max).contains(&uds_socket.chars().count()) {
+            let message = format!(
+                "spec.udsSocket is {uds_socket:?}: write <volume>/<file>, such as uds/app.sock, with {min} to {max} characters"
             );
-            return Err(Refusal::new(Reason::Socket(uds::Reason::BadRequest), problem));
+            return Err(Rejection::new(RejectReason::Socket(uds::UdsRejectReason::BadRequest), message));
         }
         uds::check_request(uds_socket)
-            .map_err(|reason| Refusal::of_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
+            .map_err(|reason| Rejection::for_request("spec.udsSocket", uds_socket, reason, uds::DRIVER))?;
         Ok(Delivery { service: &target_ref.name, socket: uds_socket })
     }
 }

@@ -11,30 +11,30 @@ use tar::EntryType;
 use super::{BundleError, MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED};
 
 /// Longest name of an entry.
-const MAX_NAME: usize = 512;
+const MAX_NAME_LEN: usize = 512;
 
 /// Unpacks a bundle into name and bytes. Names are relative, without `./` in front.
 pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleError> {
     let tar = gunzip(bundle)?;
     let mut archive = tar::Archive::new(&tar[..]);
     let mut files = BTreeMap::new();
-    let broken = |error: std::io::Error| BundleError::Archive(error.to_string());
-    for (count, entry) in archive.entries().map_err(broken)?.enumerate() {
+    let archive_error = |error: std::io::Error| BundleError::Archive(error.to_string());
+    for (count, entry) in archive.entries().map_err(archive_error)?.enumerate() {
         if count >= MAX_ENTRIES {
             return Err(BundleError::TooLarge("4096 entries"));
         }
-        let mut entry = entry.map_err(broken)?;
+        let mut entry = entry.map_err(archive_error)?;
         let kind = entry.header().entry_type();
         let raw = entry.path_bytes().into_owned();
         if kind == EntryType::Directory {
             continue;
         }
-        let name = plain_name(&raw)?;
+        let name = normalize_name(&raw)?;
         if kind != EntryType::Regular {
             return Err(BundleError::Entry(name, "not a regular file"));
         }
         let mut content = Vec::new();
-        entry.read_to_end(&mut content).map_err(broken)?;
+        entry.read_to_end(&mut content).map_err(archive_error)?;
         if u64::try_from(content.len()).ok() != Some(entry.size()) {
             return Err(BundleError::Archive(format!("{name:?} is cut short")));
         }
@@ -68,8 +68,8 @@ fn gunzip(bundle: &[u8]) -> Result<Vec<u8>, BundleError> {
     let mut decoder = GzDecoder::new(bundle);
     let mut tar = Vec::new();
     let limit = u64::try_from(MAX_UNPACKED).unwrap_or(u64::MAX).saturating_add(1);
-    let broken = |error: std::io::Error| BundleError::Archive(error.to_string());
-    decoder.by_ref().take(limit).read_to_end(&mut tar).map_err(broken)?;
+    let archive_error = |error: std::io::Error| BundleError::Archive(error.to_string());
+    decoder.by_ref().take(limit).read_to_end(&mut tar).map_err(archive_error)?;
     if tar.len() > MAX_UNPACKED {
         return Err(BundleError::TooLarge("64 MiB unpacked"));
     }
@@ -79,19 +79,19 @@ fn gunzip(bundle: &[u8]) -> Result<Vec<u8>, BundleError> {
     Ok(tar)
 }
 
-fn plain_name(raw: &[u8]) -> Result<String, BundleError> {
-    let shown = || String::from_utf8_lossy(raw).chars().take(MAX_NAME).collect::<String>();
-    let refuse = |why| Err(BundleError::Entry(shown(), why));
-    let Ok(text) = std::str::from_utf8(raw) else { return refuse("the name is not UTF-8") };
-    if text.len() > MAX_NAME {
-        return refuse("the name is too long");
+fn normalize_name(raw: &[u8]) -> Result<String, BundleError> {
+    let display_name = || String::from_utf8_lossy(raw).chars().take(MAX_NAME_LEN).collect::<String>();
+    let reject = |reason| Err(BundleError::Entry(display_name(), reason));
+    let Ok(text) = std::str::from_utf8(raw) else { return reject("the name is not UTF-8") };
+    if text.len() > MAX_NAME_LEN {
+        return reject("the name is too long");
     }
     if text.chars().any(|char| char.is_control() || char == '\\') {
-        return refuse("the name has a control character or a backslash");
+        return reject("the name has a control character or a backslash");
     }
     let name = text.strip_prefix("./").or_else(|| text.strip_prefix('/')).unwrap_or(text);
-    if name.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return refuse("the name has an empty or dot segment");
+    if name.split('/').any(|segment| matches!(segment, "" | "." | "..")) {
+        return reject("the name has an empty or dot segment");
     }
     Ok(name.to_owned())
 }
@@ -100,14 +100,14 @@ fn plain_name(raw: &[u8]) -> Result<String, BundleError> {
 mod tests {
     use super::*;
 
-    fn tar_with(name: &[u8], kind: EntryType, twice: bool) -> Vec<u8> {
+    fn tar_with(name: &[u8], kind: EntryType, duplicate: bool) -> Vec<u8> {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(kind);
         header.set_size(1);
         header.as_mut_bytes()[..name.len()].copy_from_slice(name);
         header.set_cksum();
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-        for _ in 0..=usize::from(twice) {
+        for _ in 0..=usize::from(duplicate) {
             gzip.write_all(header.as_bytes()).expect("memory");
             let mut block = [0; 512];
             block[0] = b'x';
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_could_escape_and_entries_that_are_no_files_are_refused() {
+    fn rejects_unsafe_names_and_entry_types() {
         for bad in ["../a", "a/../b", "a//b", "a/.", "//a", "././a", "a\\b", "a\nb", "..", "/"] {
             let error = unpack(&tar_with(bad.as_bytes(), EntryType::Regular, false)).expect_err(bad);
             assert_eq!(error.reason(), "bad_entry", "{bad:?}");
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn bombs_and_cut_or_extended_files_are_refused() {
+    fn rejects_bombs_and_corrupt_archives() {
         let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
         let block = vec![0; 1 << 20];
         for _ in 0..65 {
@@ -143,8 +143,8 @@ mod tests {
         assert_eq!(unpack(&bomb), Err(BundleError::TooLarge("64 MiB unpacked")));
         assert_eq!(unpack(&vec![0; MAX_COMPRESSED + 1]), Err(BundleError::TooLarge("16 MiB compressed")));
         let good = tar_with(b"a", EntryType::Regular, false);
-        for cut in [0, 1, good.len() / 2, good.len() - 1] {
-            assert_eq!(unpack(&good[..cut]).map_err(|e| e.reason()), Err("bad_archive"), "{cut}");
+        for len in [0, 1, good.len() / 2, good.len() - 1] {
+            assert_eq!(unpack(&good[..len]).map_err(|e| e.reason()), Err("bad_archive"), "{len}");
         }
         let mut longer = good.clone();
         longer.push(0);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn packing_is_deterministic_and_reads_back() {
+    fn round_trips_deterministically() {
         let files = BTreeMap::from([("a/b".to_owned(), b"x".to_vec()), (".c".to_owned(), Vec::new())]);
         let packed = pack(&files).expect("memory");
         assert_eq!(packed, pack(&files).expect("memory"));

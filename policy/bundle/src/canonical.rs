@@ -30,12 +30,12 @@ pub enum Json {
 
 /// Why a text is not one strict JSON document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("{what} at byte {at}")]
+#[error("{message} at byte {offset}")]
 pub struct JsonError {
     /// What is wrong.
-    pub what: &'static str,
+    pub message: &'static str,
     /// Where.
-    pub at: usize,
+    pub offset: usize,
 }
 
 impl Json {
@@ -46,12 +46,12 @@ impl Json {
     pub fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
         let text =
-            std::str::from_utf8(bytes).map_err(|error| JsonError { what: "not UTF-8", at: error.valid_up_to() })?;
-        let mut parser = Parser { text, at: 0 };
+            std::str::from_utf8(bytes).map_err(|error| JsonError { message: "not UTF-8", offset: error.valid_up_to() })?;
+        let mut parser = Parser { text, offset: 0 };
         let value = parser.value(0)?;
-        parser.space();
-        if parser.at != text.len() {
-            return Err(parser.fail("something behind the document"));
+        parser.skip_whitespace();
+        if parser.offset != text.len() {
+            return Err(parser.error("something behind the document"));
         }
         Ok(value)
     }
@@ -129,107 +129,107 @@ fn write_string(text: &str, out: &mut String) {
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
 }
 
 impl Parser<'_> {
-    fn fail(&self, what: &'static str) -> JsonError {
-        JsonError { what, at: self.at }
+    fn error(&self, message: &'static str) -> JsonError {
+        JsonError { message, offset: self.offset }
     }
 
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.offset).copied()
     }
 
-    fn space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
     fn eat(&mut self, byte: u8) -> bool {
         let found = self.peek() == Some(byte);
-        self.at += usize::from(found);
+        self.offset += usize::from(found);
         found
     }
 
     fn value(&mut self, depth: usize) -> Result<Json, JsonError> {
         if depth > MAX_DEPTH {
-            return Err(self.fail("too deep"));
+            return Err(self.error("too deep"));
         }
-        self.space();
+        self.skip_whitespace();
         match self.peek() {
             Some(b'{') => self.object(depth),
             Some(b'[') => self.array(depth),
             Some(b'"') => self.string().map(Json::String),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            _ => self.word(),
+            _ => self.literal(),
         }
     }
 
-    fn word(&mut self) -> Result<Json, JsonError> {
-        let rest = &self.text[self.at..];
-        for (word, value) in [("null", Json::Null), ("true", Json::Bool(true)), ("false", Json::Bool(false))] {
-            if rest.starts_with(word) {
-                self.at += word.len();
+    fn literal(&mut self) -> Result<Json, JsonError> {
+        let rest = &self.text[self.offset..];
+        for (literal, value) in [("null", Json::Null), ("true", Json::Bool(true)), ("false", Json::Bool(false))] {
+            if rest.starts_with(literal) {
+                self.offset += literal.len();
                 return Ok(value);
             }
         }
-        Err(self.fail("not a JSON value"))
+        Err(self.error("not a JSON value"))
     }
 
     fn object(&mut self, depth: usize) -> Result<Json, JsonError> {
-        self.at += 1;
+        self.offset += 1;
         let mut members = BTreeMap::new();
-        self.space();
+        self.skip_whitespace();
         if self.eat(b'}') {
             return Ok(Json::Object(members));
         }
         loop {
-            self.space();
+            self.skip_whitespace();
             if self.peek() != Some(b'"') {
-                return Err(self.fail("not a member name"));
+                return Err(self.error("not a member name"));
             }
             let name = self.string()?;
-            self.space();
+            self.skip_whitespace();
             if !self.eat(b':') {
-                return Err(self.fail("no ':'"));
+                return Err(self.error("no ':'"));
             }
             let value = self.value(depth + 1)?;
             if members.insert(name, value).is_some() {
-                return Err(self.fail("a member twice"));
+                return Err(self.error("a member twice"));
             }
-            self.space();
+            self.skip_whitespace();
             if self.eat(b'}') {
                 return Ok(Json::Object(members));
             }
             if !self.eat(b',') {
-                return Err(self.fail("no ',' or '}'"));
+                return Err(self.error("no ',' or '}'"));
             }
         }
     }
 
     fn array(&mut self, depth: usize) -> Result<Json, JsonError> {
-        self.at += 1;
+        self.offset += 1;
         let mut items = Vec::new();
-        self.space();
+        self.skip_whitespace();
         if self.eat(b']') {
             return Ok(Json::Array(items));
         }
         loop {
             items.push(self.value(depth + 1)?);
-            self.space();
+            self.skip_whitespace();
             if self.eat(b']') {
                 return Ok(Json::Array(items));
             }
             if !self.eat(b',') {
-                return Err(self.fail("no ',' or ']'"));
+                return Err(self.error("no ',' or ']'"));
             }
         }
     }
 
     fn number(&mut self) -> Result<Json, JsonError> {
-        let start = self.at;
+        let start = self.offset;
         self.eat(b'-');
         if !self.eat(b'0') {
             self.digits()?;
@@ -238,51 +238,51 @@ impl Parser<'_> {
             self.digits()?;
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
-            self.at += 1;
+            self.offset += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
-                self.at += 1;
+                self.offset += 1;
             }
             self.digits()?;
         }
-        Ok(Json::Number(self.text[start..self.at].to_owned()))
+        Ok(Json::Number(self.text[start..self.offset].to_owned()))
     }
 
     fn digits(&mut self) -> Result<(), JsonError> {
-        let start = self.at;
+        let start = self.offset;
         while matches!(self.peek(), Some(b'0'..=b'9')) {
-            self.at += 1;
+            self.offset += 1;
         }
-        if self.at == start { Err(self.fail("not a digit")) } else { Ok(()) }
+        if self.offset == start { Err(self.error("not a digit")) } else { Ok(()) }
     }
 
     fn string(&mut self) -> Result<String, JsonError> {
-        self.at += 1;
+        self.offset += 1;
         let mut out = String::new();
         loop {
-            let rest = &self.text[self.at..];
-            let char = rest.chars().next().ok_or_else(|| self.fail("a string without end"))?;
+            let rest = &self.text[self.offset..];
+            let char = rest.chars().next().ok_or_else(|| self.error("a string without end"))?;
             match char {
                 '"' => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(out);
                 }
                 '\\' => {
-                    self.at += 1;
+                    self.offset += 1;
                     let escaped = self.escape()?;
                     out.push(escaped);
                 }
-                '\u{0}'..='\u{1f}' => return Err(self.fail("a bare control character")),
+                '\u{0}'..='\u{1f}' => return Err(self.error("a bare control character")),
                 _ => {
                     out.push(char);
-                    self.at += char.len_utf8();
+                    self.offset += char.len_utf8();
                 }
             }
         }
     }
 
     fn escape(&mut self) -> Result<char, JsonError> {
-        let byte = self.peek().ok_or_else(|| self.fail("a string without end"))?;
-        self.at += 1;
+        let byte = self.peek().ok_or_else(|| self.error("a string without end"))?;
+        self.offset += 1;
         Ok(match byte {
             b'"' | b'\\' | b'/' => char::from(byte),
             b'b' => '\u{8}',
@@ -291,7 +291,7 @@ impl Parser<'_> {
             b'r' => '\r',
             b't' => '\t',
             b'u' => self.unicode()?,
-            _ => return Err(self.fail("not an escape")),
+            _ => return Err(self.error("not an escape")),
         })
     }
 
@@ -301,25 +301,25 @@ impl Parser<'_> {
         if !(0xd800..0xdc00).contains(&high) {
             return Ok(char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER));
         }
-        let back = self.at;
+        let checkpoint = self.offset;
         if self.eat(b'\\') && self.eat(b'u') {
             let low = self.hex4()?;
             if (0xdc00..0xe000).contains(&low) {
-                let joined = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
-                return Ok(char::from_u32(joined).unwrap_or(char::REPLACEMENT_CHARACTER));
+                let code_point = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
+                return Ok(char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER));
             }
         }
-        self.at = back;
+        self.offset = checkpoint;
         Ok(char::REPLACEMENT_CHARACTER)
     }
 
     fn hex4(&mut self) -> Result<u32, JsonError> {
-        let digits = self.text.as_bytes().get(self.at..self.at + 4).unwrap_or_default();
+        let digits = self.text.as_bytes().get(self.offset..self.offset + 4).unwrap_or_default();
         if digits.len() != 4 || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(self.fail("not four hex digits"));
+            return Err(self.error("not four hex digits"));
         }
         let value = digits.iter().fold(0, |value, digit| value << 4 | char::from(*digit).to_digit(16).unwrap_or(0));
-        self.at += 4;
+        self.offset += 4;
         Ok(value)
     }
 }
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_one_strict_document_is_refused() {
+    fn rejects_non_strict_json() {
         let deep = "[".repeat(100_000);
         for bad in [
             "",
@@ -365,7 +365,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn canonical_text_is_a_fixed_point_and_means_the_same(text in "[\\[\\]{}:,\"a\\\\u0-9e. -]{0,24}|\\PC{0,12}") {
+        fn canonical_form_round_trips(text in "[\\[\\]{}:,\"a\\\\u0-9e. -]{0,24}|\\PC{0,12}") {
             if let Ok(json) = Json::parse(text.as_bytes()) {
                 let canonical = json.to_canonical();
                 prop_assert_eq!(Json::parse(canonical.as_bytes()), Ok(json));
@@ -375,7 +375,7 @@ mod tests {
         }
 
         #[test]
-        fn any_string_survives(text: String) {
+        fn round_trips_any_string(text: String) {
             let json = Json::String(text);
             prop_assert_eq!(Json::parse(json.to_canonical().as_bytes()), Ok(json));
         }

@@ -13,7 +13,7 @@ use super::{BundleError, SigningKey, VerifyKeys};
 pub enum DetachedError {
     /// Not of the form.
     #[error("not a signature of this kind: {0}")]
-    Form(&'static str),
+    Malformed(&'static str),
     /// Nobody trusts the key.
     #[error("key {0} is not in the file of keys")]
     UnknownKey(String),
@@ -33,7 +33,7 @@ impl DetachedError {
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Form(_) => "bad_form",
+            Self::Malformed(_) => "bad_form",
             Self::UnknownKey(_) => "unknown_key",
             Self::Key(..) => "bad_key",
             Self::Algorithm(_) => "key_algorithm",
@@ -51,7 +51,7 @@ struct Header {
 }
 
 /// A signature, and the key that it says it is of.
-pub struct Detached<'a> {
+pub struct DetachedSignature<'a> {
     pub key_id: String,
     pub algorithm: Algorithm,
     pub key: DecodingKey,
@@ -67,41 +67,41 @@ pub fn sign(kind: &str, payload: &[u8], key: &SigningKey, key_id: &str) -> Resul
     let header = Header { alg: key.algorithm().to_owned(), kid: key_id.to_owned(), typ: kind.to_owned() };
     // Three texts always have a JSON form.
     let header = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&header).unwrap_or_default());
-    let signature = key.sign(message(&header, payload).as_bytes());
+    let signature = key.sign(signing_input(&header, payload).as_bytes());
     let signature = signature.ok_or_else(|| DetachedError::Sign(key_id.to_owned()))?;
     Ok(format!("{header}..{signature}"))
 }
 
-impl<'a> Detached<'a> {
+impl<'a> DetachedSignature<'a> {
     /// Reads a signature of this kind, and finds its key.
-    pub fn read(kind: &str, text: &'a str, keys: &VerifyKeys) -> Result<Self, DetachedError> {
-        let (header, signature) = text.split_once("..").ok_or(DetachedError::Form("no detached JWS"))?;
-        let read = URL_SAFE_NO_PAD.decode(header).ok().and_then(|bytes| serde_json::from_slice::<Header>(&bytes).ok());
-        let read = read.filter(|header| header.typ == kind);
-        let Header { alg, kid, .. } = read.ok_or(DetachedError::Form("the header is not one of ours"))?;
-        if !keys.has(&kid) {
+    pub fn parse(kind: &str, text: &'a str, keys: &VerifyKeys) -> Result<Self, DetachedError> {
+        let (header, signature) = text.split_once("..").ok_or(DetachedError::Malformed("no detached JWS"))?;
+        let decoded = URL_SAFE_NO_PAD.decode(header).ok().and_then(|bytes| serde_json::from_slice::<Header>(&bytes).ok());
+        let decoded = decoded.filter(|header| header.typ == kind);
+        let Header { alg, kid, .. } = decoded.ok_or(DetachedError::Malformed("the header is not one of ours"))?;
+        if !keys.contains(&kid) {
             return Err(DetachedError::UnknownKey(kid));
         }
         let (algorithm, key) = keys.get(&kid).map_err(|error| DetachedError::Key(kid.clone(), error))?;
-        let known = matches!(algorithm, Algorithm::ES256 | Algorithm::EdDSA);
-        if !known || alg != format!("{algorithm:?}") {
+        let is_supported = matches!(algorithm, Algorithm::ES256 | Algorithm::EdDSA);
+        if !is_supported || alg != format!("{algorithm:?}") {
             return Err(DetachedError::Algorithm(kid));
         }
         Ok(Self { key_id: kid, algorithm, key, header, signature })
     }
 
     /// Whether the key signed this payload.
-    pub fn is_over(&self, payload: &[u8]) -> bool {
+    pub fn verifies(&self, payload: &[u8]) -> bool {
         self.verifies_with_key_of(self, payload)
     }
 
     /// Returns whether the key of `other` made this signature over `payload`.
     pub fn verifies_with_key_of(&self, other: &Self, payload: &[u8]) -> bool {
-        let message = message(self.header, payload);
+        let message = signing_input(self.header, payload);
         jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), &other.key, other.algorithm).unwrap_or(false)
     }
 }
 
-fn message(header: &str, payload: &[u8]) -> String {
+fn signing_input(header: &str, payload: &[u8]) -> String {
     format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload))
 }

@@ -45,12 +45,12 @@ pub enum BundleError {
     #[error("the signature does not verify with key {0:?}")]
     Signature(String),
     /// Signed for another node.
-    #[error("signed for scope {got:?}, this is {want:?}")]
+    #[error("signed for scope {actual:?}, this is {expected:?}")]
     Scope {
         /// The scope of this node.
-        want: String,
+        expected: String,
         /// The scope in the token.
-        got: String,
+        actual: String,
     },
     /// Past its expiry.
     #[error("expired at {0} (Unix seconds)")]
@@ -92,10 +92,10 @@ pub enum BundleError {
     #[error("file {0:?} is refused: data must be in data.json")]
     UnsupportedFile(String),
     /// Not newer than the bundle that is active.
-    #[error("serial {got:?} is not newer than {active}")]
+    #[error("serial {actual:?} is not newer than {active}")]
     OlderSerial {
         /// The serial of the bundle, if it has one.
-        got: Option<u64>,
+        actual: Option<u64>,
         /// The serial that is active.
         active: u64,
     },

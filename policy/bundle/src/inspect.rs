@@ -59,7 +59,7 @@ pub fn inspect(bundle: &[u8]) -> Result<Inspection, BundleError> {
     let mut files = archive::unpack(bundle)?;
     let sizes = files.iter().map(|(name, content)| (name.clone(), content.len())).collect();
     let manifest = files.get(MANIFEST).ok_or_else(|| BundleError::Manifest("missing".to_owned()))?;
-    let manifest = Manifest::read(&parse_json(MANIFEST, manifest)?.to_canonical())?;
+    let manifest = Manifest::parse(&parse_json(MANIFEST, manifest)?.to_canonical())?;
     let token = take_token(&mut files).ok();
     let header = token.as_ref().and_then(|token| decode_header(token).ok());
     let claims = token.and_then(|token| jsonwebtoken::dangerous::insecure_decode::<Claims>(&token).ok());

@@ -16,10 +16,10 @@ use rustls_pki_types::pem::PemObject;
 use thiserror::Error;
 
 use super::BundleError;
-use super::token::Token;
+use super::token::BundleToken;
 
 /// Largest key file read.
-const MAX_KEY_FILE: u64 = 64 * 1024;
+const MAX_KEY_FILE_SIZE: u64 = 64 * 1024;
 
 /// Verification keys by id: `{kid: [algorithm, PEM]}`.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +31,7 @@ impl VerifyKeys {
     /// # Errors
     /// When the text is not of that form. Keys themselves are read when they are used.
     pub fn from_json(text: &str) -> Result<Self, KeyError> {
-        serde_json::from_str(text).map(Self).map_err(|error| KeyError::Form(error.to_string()))
+        serde_json::from_str(text).map(Self).map_err(|error| KeyError::Malformed(error.to_string()))
     }
 
     /// The JSON form of one key.
@@ -47,7 +47,7 @@ impl VerifyKeys {
 
     /// Whether there is a key of this id.
     #[must_use]
-    pub fn has(&self, id: &str) -> bool {
+    pub fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
     }
 
@@ -85,7 +85,7 @@ pub enum KeyError {
     },
     /// Somebody else could read the key.
     #[error("{path}: others can read this private key (mode {mode:04o}): chmod 600 it and think about replacing it")]
-    Mode {
+    InsecureMode {
         /// The file.
         path: String,
         /// Its permissions.
@@ -93,10 +93,10 @@ pub enum KeyError {
     },
     /// Not a PKCS#8 key of a kind we use.
     #[error("not a PKCS#8 PEM key for ES256, EdDSA (Ed25519) or RS256")]
-    Kind,
+    Unsupported,
     /// Not `{kid: [algorithm, PEM]}`.
     #[error("not of the form {{\"kid\": [\"ES256\", \"-----BEGIN PUBLIC KEY-----...\"]}}: {0}")]
-    Form(String),
+    Malformed(String),
     /// The key could not be made.
     #[error("the key could not be made")]
     Generate,
@@ -108,15 +108,15 @@ impl SigningKey {
     /// # Errors
     /// When the file is readable by others, or is not a key we can sign with.
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
-        let shown = path.display().to_string();
-        let read = |source| KeyError::Read { path: shown.clone(), source };
+        let display_path = path.display().to_string();
+        let read_error = |source| KeyError::Read { path: display_path.clone(), source };
         // Mode and content come from one open file, so that a swap between two opens cannot help anybody.
-        let file = files::open(path).map_err(|error| read(error.into()))?;
-        let mode = file.metadata().map_err(read)?.mode() & 0o7777;
+        let file = files::open(path).map_err(|error| read_error(error.into()))?;
+        let mode = file.metadata().map_err(read_error)?.mode() & 0o7777;
         if mode & 0o077 != 0 {
-            return Err(KeyError::Mode { path: shown, mode });
+            return Err(KeyError::InsecureMode { path: display_path, mode });
         }
-        Self::from_pem(&files::bounded(file, MAX_KEY_FILE).map_err(|error| read(error.into()))?)
+        Self::from_pem(&files::read_bounded(file, MAX_KEY_FILE_SIZE).map_err(|error| read_error(error.into()))?)
     }
 
     /// Reads PKCS#8 PEM text.
@@ -133,10 +133,10 @@ impl SigningKey {
             let Ok(key) = key else { continue };
             // Signing once tells a P-384 key from a P-256 one here and not at publish time.
             if jsonwebtoken::crypto::sign(b"probe", &key, algorithm).is_ok() {
-                return Ok(Self { algorithm, key, public: public_of(algorithm, pem) });
+                return Ok(Self { algorithm, key, public: derive_public_key(algorithm, pem) });
             }
         }
-        Err(KeyError::Kind)
+        Err(KeyError::Unsupported)
     }
 
     /// Signs `message`; the signature in base64url. None when it cannot be made.
@@ -145,8 +145,8 @@ impl SigningKey {
     }
 
     /// Whether this key signed a bundle. A key that cannot tell counts as the one that did.
-    pub fn made(&self, token: &Token) -> bool {
-        self.public.as_ref().is_none_or(|public| token.made_by(public, self.algorithm))
+    pub fn has_signed(&self, token: &BundleToken) -> bool {
+        self.public.as_ref().is_none_or(|public| token.is_signed_by(public, self.algorithm))
     }
 
     /// The algorithm's JOSE name.
@@ -160,7 +160,7 @@ impl SigningKey {
     }
 }
 
-fn public_of(algorithm: Algorithm, pem: &[u8]) -> Option<DecodingKey> {
+fn derive_public_key(algorithm: Algorithm, pem: &[u8]) -> Option<DecodingKey> {
     let private = PrivatePkcs8KeyDer::from_pem_slice(pem).ok()?;
     let private = private.secret_pkcs8_der();
     match algorithm {
@@ -192,12 +192,12 @@ impl KeyPair {
     /// # Errors
     /// When the system has no randomness.
     pub fn es256() -> Result<Self, KeyError> {
-        let fail = |_| KeyError::Generate;
+        let generate_error = |_| KeyError::Generate;
         let private =
-            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).map_err(fail)?;
+            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).map_err(generate_error)?;
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private.as_ref())
             .map_err(|_| KeyError::Generate)?;
-        let public = pair.public_key().as_der().map_err(fail)?;
+        let public = pair.public_key().as_der().map_err(generate_error)?;
         Ok(Self {
             algorithm: "ES256",
             private_pem: pem("PRIVATE KEY", private.as_ref()),
@@ -210,10 +210,10 @@ impl KeyPair {
     /// # Errors
     /// When the system has no randomness.
     pub fn eddsa() -> Result<Self, KeyError> {
-        let fail = |_| KeyError::Generate;
-        let pair = Ed25519KeyPair::generate().map_err(fail)?;
-        let private = pair.to_pkcs8v1().map_err(fail)?;
-        let public = pair.public_key().as_der().map_err(fail)?;
+        let generate_error = |_| KeyError::Generate;
+        let pair = Ed25519KeyPair::generate().map_err(generate_error)?;
+        let private = pair.to_pkcs8v1().map_err(generate_error)?;
+        let public = pair.public_key().as_der().map_err(generate_error)?;
         Ok(Self {
             algorithm: "EdDSA",
             private_pem: pem("PRIVATE KEY", private.as_ref()),
@@ -242,20 +242,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_file_that_others_can_read_is_refused() {
+    fn rejects_key_readable_by_others() {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("key.pem");
         std::fs::write(&path, KeyPair::es256().expect("key").private_pem).expect("write");
         for mode in [0o644, 0o640, 0o604, 0o660] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("chmod");
-            assert!(matches!(SigningKey::from_file(&path), Err(KeyError::Mode { .. })), "{mode:o}");
+            assert!(matches!(SigningKey::from_file(&path), Err(KeyError::InsecureMode { .. })), "{mode:o}");
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("chmod");
         assert!(SigningKey::from_file(&path).is_ok_and(|key| key.algorithm() == "ES256"));
     }
 
     #[test]
-    fn fresh_keys_sign_and_other_texts_do_not() {
+    fn accepts_only_private_keys() {
         let eddsa = KeyPair::eddsa().expect("key");
         assert!(SigningKey::from_pem(eddsa.private_pem.as_bytes()).is_ok_and(|key| key.algorithm() == "EdDSA"));
         assert!(SigningKey::from_pem(eddsa.public_pem.as_bytes()).is_err());

@@ -52,16 +52,16 @@ pub(super) fn check_names(files: &BTreeMap<String, Vec<u8>>) -> Result<(), Bundl
 /// Takes the one token out of the signature file.
 pub(super) fn take_token(files: &mut BTreeMap<String, Vec<u8>>) -> Result<String, BundleError> {
     let content = files.remove(SIGNATURES).ok_or(BundleError::Unsigned)?;
-    let bad = |why: String| BundleError::SignaturesFile(why);
-    let json = Json::parse(&content).map_err(|error| bad(error.to_string()))?;
-    let file: SignaturesFile = serde_json::from_str(&json.to_canonical()).map_err(|error| bad(error.to_string()))?;
+    let invalid = |message: String| BundleError::SignaturesFile(message);
+    let json = Json::parse(&content).map_err(|error| invalid(error.to_string()))?;
+    let file: SignaturesFile = serde_json::from_str(&json.to_canonical()).map_err(|error| invalid(error.to_string()))?;
     // "_default" is what `opa sign` writes for its own verifier.
     if !matches!(file.plugin.as_str(), "" | "_default") {
-        return Err(bad("signature plugins are not supported".to_owned()));
+        return Err(invalid("signature plugins are not supported".to_owned()));
     }
     match <[String; 1]>::try_from(file.signatures) {
         Ok([token]) => Ok(token),
-        Err(all) => Err(bad(format!("expected exactly one signature, found {}", all.len()))),
+        Err(signatures) => Err(invalid(format!("expected exactly one signature, found {}", signatures.len()))),
     }
 }
 

@@ -25,7 +25,7 @@ pub use inspect::{Inspection, dangerous_unverified_with, inspect};
 pub use keys::{KeyError, KeyPair, SigningKey, VerifyKeys};
 pub use manifest::{Manifest, WasmModule};
 pub use sign::{Claims, SignError, build};
-pub use token::token_of;
+pub use token::extract_token;
 pub use verify::{CheckModules, VerifiedBundle, VerifyOptions, verify_with};
 
 /// Largest compressed bundle, in bytes.

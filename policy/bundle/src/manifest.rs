@@ -43,7 +43,7 @@ fn all_roots() -> Vec<String> {
 
 impl Manifest {
     /// Reads the canonical text of a manifest.
-    pub(super) fn read(canonical: &str) -> Result<Self, BundleError> {
+    pub(super) fn parse(canonical: &str) -> Result<Self, BundleError> {
         let manifest: Self =
             serde_json::from_str(canonical).map_err(|error| BundleError::Manifest(error.to_string()))?;
         let versions = manifest.rego_version.iter().chain(manifest.file_rego_versions.values());
@@ -64,8 +64,8 @@ impl Manifest {
 
     fn check_roots(&self) -> Result<(), BundleError> {
         for (index, root) in self.roots.iter().enumerate() {
-            let clash = self.roots[..index].iter().find(|other| covers(root, other) || covers(other, root));
-            if let Some(other) = clash {
+            let overlapping = self.roots[..index].iter().find(|other| covers(root, other) || covers(other, root));
+            if let Some(other) = overlapping {
                 return Err(BundleError::Manifest(format!("roots {root:?} and {other:?} overlap")));
             }
         }
@@ -78,7 +78,7 @@ impl Manifest {
     }
 
     /// Whether a root lies below this data path, so that an object there may be only a way to it.
-    pub(super) fn leads_to_root(&self, path: &str) -> bool {
+    pub(super) fn is_ancestor_of_root(&self, path: &str) -> bool {
         self.roots.iter().any(|root| covers(path, root))
     }
 
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_roots_other_versions_and_odd_serials_are_refused() {
+    fn rejects_invalid_manifests() {
         for (bad, reason) in [
             (r#"{"roots":["a","a/b"]}"#, "bad_manifest"),
             (r#"{"roots":["","a"]}"#, "bad_manifest"),
@@ -126,9 +126,9 @@ mod tests {
             (r#"{"metadata":{"expires":1.5}}"#, "bad_manifest"),
             (r#"{"metadata":{"only":["a"]}}"#, "bad_manifest"),
         ] {
-            assert_eq!(Manifest::read(bad).map_err(|error| error.reason()), Err(reason), "{bad}");
+            assert_eq!(Manifest::parse(bad).map_err(|error| error.reason()), Err(reason), "{bad}");
         }
-        let manifest = Manifest::read(r#"{"roots":["nova"],"metadata":{"serial":7}}"#).expect("valid");
+        let manifest = Manifest::parse(r#"{"roots":["nova"],"metadata":{"serial":7}}"#).expect("valid");
         assert!(manifest.permits("nova/authz") && !manifest.permits("novax") && !manifest.permits(""));
         assert_eq!(manifest.serial(), Some(7));
     }

@@ -12,7 +12,7 @@ use super::layout::{SIGNATURES, SignedFile, is_structured};
 use super::{MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED, SigningKey, archive};
 
 /// Everything in a tar starts at a multiple of this.
-const BLOCK: usize = 512;
+const TAR_BLOCK_SIZE: usize = 512;
 
 /// What the token says beside the files.
 #[derive(Debug, Clone, Default)]
@@ -79,10 +79,10 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
     let mut header = Header::new(key.algorithm);
     header.kid = Some(claims.key_id.to_owned());
     let token = jsonwebtoken::encode(&header, &payload, &key.key).map_err(SignError::Sign)?;
-    let mut all = files.clone();
-    all.insert(SIGNATURES.to_owned(), serde_json::json!({ "signatures": [token] }).to_string().into_bytes());
-    check_size(&all)?;
-    let bundle = archive::pack(&all).map_err(SignError::Pack)?;
+    let mut entries = files.clone();
+    entries.insert(SIGNATURES.to_owned(), serde_json::json!({ "signatures": [token] }).to_string().into_bytes());
+    check_size(&entries)?;
+    let bundle = archive::pack(&entries).map_err(SignError::Pack)?;
     if bundle.len() > MAX_COMPRESSED {
         return Err(SignError::TooLarge("16 MiB compressed"));
     }
@@ -91,8 +91,8 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
 
 /// The limits of verifiers, on the archive of these files.
 fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
-    let padded = |content: &Vec<u8>| content.len().next_multiple_of(BLOCK) + BLOCK;
-    if files.values().map(padded).sum::<usize>() + 2 * BLOCK > MAX_UNPACKED {
+    let padded = |content: &Vec<u8>| content.len().next_multiple_of(TAR_BLOCK_SIZE) + TAR_BLOCK_SIZE;
+    if files.values().map(padded).sum::<usize>() + 2 * TAR_BLOCK_SIZE > MAX_UNPACKED {
         return Err(SignError::TooLarge("64 MiB unpacked"));
     }
     if files.len() > MAX_ENTRIES {

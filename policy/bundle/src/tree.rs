@@ -6,10 +6,10 @@ use super::canonical::Json;
 use super::{BundleError, Manifest};
 
 /// Puts the document of `<path>/data.json` at its path.
-pub(super) fn graft(root: &mut BTreeMap<String, Json>, path: &[&str], document: Json) -> Result<(), BundleError> {
+pub(super) fn insert_document(root: &mut BTreeMap<String, Json>, path: &[&str], document: Json) -> Result<(), BundleError> {
     let mut wrapped = document;
-    for part in path.iter().rev() {
-        wrapped = Json::Object(BTreeMap::from([((*part).to_owned(), wrapped)]));
+    for segment in path.iter().rev() {
+        wrapped = Json::Object(BTreeMap::from([((*segment).to_owned(), wrapped)]));
     }
     match wrapped {
         Json::Object(members) => merge(root, members, ""),
@@ -17,12 +17,12 @@ pub(super) fn graft(root: &mut BTreeMap<String, Json>, path: &[&str], document: 
     }
 }
 
-fn merge(into: &mut BTreeMap<String, Json>, from: BTreeMap<String, Json>, at: &str) -> Result<(), BundleError> {
-    for (name, value) in from {
-        let path = format!("{at}/{name}");
-        match (into.get_mut(&name), value) {
+fn merge(target: &mut BTreeMap<String, Json>, source: BTreeMap<String, Json>, prefix: &str) -> Result<(), BundleError> {
+    for (name, value) in source {
+        let path = format!("{prefix}/{name}");
+        match (target.get_mut(&name), value) {
             (None, value) => {
-                into.insert(name, value);
+                target.insert(name, value);
             }
             (Some(Json::Object(old)), Json::Object(new)) => merge(old, new, &path)?,
             (Some(_), _) => return Err(BundleError::DataConflict(path)),
@@ -32,14 +32,14 @@ fn merge(into: &mut BTreeMap<String, Json>, from: BTreeMap<String, Json>, at: &s
 }
 
 /// Refuses data outside the manifest's roots.
-pub(super) fn check_roots(members: &BTreeMap<String, Json>, at: &str, manifest: &Manifest) -> Result<(), BundleError> {
+pub(super) fn check_roots(members: &BTreeMap<String, Json>, prefix: &str, manifest: &Manifest) -> Result<(), BundleError> {
     for (name, value) in members {
-        let path = if at.is_empty() { name.clone() } else { format!("{at}/{name}") };
+        let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
         if manifest.permits(&path) {
             continue;
         }
         match value {
-            Json::Object(inner) if manifest.leads_to_root(&path) => check_roots(inner, &path, manifest)?,
+            Json::Object(inner) if manifest.is_ancestor_of_root(&path) => check_roots(inner, &path, manifest)?,
             _ => return Err(BundleError::OutsideRoots(path)),
         }
     }

@@ -13,7 +13,7 @@ use super::layout::{MANIFEST, SignedFile, check_names, is_structured, take_token
 use super::{BundleError, Manifest, VerifyKeys, archive, tree};
 
 /// Clocks of signer and node may differ by this much, in seconds.
-const CLOCK_SKEW: u64 = 60;
+const MAX_CLOCK_SKEW: u64 = 60;
 
 /// Validates Rego modules, given as `(file name, source)`. Supplied by the caller so that this crate needs no Rego parser.
 pub type CheckModules = fn(&[(String, String)], &Manifest) -> Result<(), BundleError>;
@@ -97,9 +97,9 @@ pub fn verify_with(
     let expires = [claims.exp()?, contents.manifest.expires()].into_iter().flatten().min();
     check_times(expires, claims.nbf()?, options)?;
     if let Some(active) = options.newer_than {
-        let got = contents.manifest.serial();
-        if got.is_none_or(|serial| serial <= active) {
-            return Err(BundleError::OlderSerial { got, active });
+        let actual = contents.manifest.serial();
+        if actual.is_none_or(|serial| serial <= active) {
+            return Err(BundleError::OlderSerial { actual, active });
         }
     }
     let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
@@ -120,25 +120,25 @@ pub(super) struct Claims {
 
 impl Claims {
     pub(super) fn exp(&self) -> Result<Option<u64>, BundleError> {
-        seconds("exp", self.exp.as_ref())
+        parse_timestamp("exp", self.exp.as_ref())
     }
 
     fn nbf(&self) -> Result<Option<u64>, BundleError> {
-        seconds("nbf", self.nbf.as_ref())
+        parse_timestamp("nbf", self.nbf.as_ref())
     }
 }
 
 /// Times in tokens may have a fraction; it is cut off.
-fn seconds(claim: &str, number: Option<&Number>) -> Result<Option<u64>, BundleError> {
+fn parse_timestamp(claim: &str, number: Option<&Number>) -> Result<Option<u64>, BundleError> {
     let Some(number) = number else { return Ok(None) };
     let text = number.to_string();
-    let whole = text.split('.').next().unwrap_or_default();
-    whole.parse().map(Some).map_err(|_| BundleError::Token(format!("{claim} is not a time")))
+    let integer_part = text.split('.').next().unwrap_or_default();
+    integer_part.parse().map(Some).map_err(|_| BundleError::Token(format!("{claim} is not a time")))
 }
 
 fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Claims), BundleError> {
-    let bad = |error: jsonwebtoken::errors::Error| BundleError::Token(error.to_string());
-    let header = decode_header(token).map_err(bad)?;
+    let token_error = |error: jsonwebtoken::errors::Error| BundleError::Token(error.to_string());
+    let header = decode_header(token).map_err(token_error)?;
     if header.crit.is_some() {
         return Err(BundleError::Token("it has critical headers".to_owned()));
     }
@@ -147,7 +147,7 @@ fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Clai
         None => match header.kid {
             Some(id) => id,
             // The claim is read before the signature is checked only to find the key that must check it.
-            None => jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(bad)?.claims.keyid,
+            None => jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(token_error)?.claims.keyid,
         },
     };
     let (algorithm, key) = options.keys.get(&key_id)?;
@@ -159,11 +159,11 @@ fn check_token(token: &str, options: &VerifyOptions<'_>) -> Result<(String, Clai
     let claims = decode::<Claims>(token, &key, &validation).map_err(|error| match error.kind() {
         ErrorKind::InvalidAlgorithm => BundleError::AlgorithmMismatch,
         ErrorKind::InvalidSignature => BundleError::Signature(key_id.clone()),
-        _ => bad(error),
+        _ => token_error(error),
     })?;
     let claims = claims.claims;
     if claims.scope != options.scope {
-        return Err(BundleError::Scope { want: options.scope.to_owned(), got: claims.scope });
+        return Err(BundleError::Scope { expected: options.scope.to_owned(), actual: claims.scope });
     }
     Ok((key_id, claims))
 }
@@ -173,34 +173,34 @@ fn check_files(
     files: &BTreeMap<String, Vec<u8>>,
     listed: &[SignedFile],
 ) -> Result<BTreeMap<String, Json>, BundleError> {
-    let mut open: BTreeMap<&str, &SignedFile> = BTreeMap::new();
+    let mut unmatched: BTreeMap<&str, &SignedFile> = BTreeMap::new();
     for file in listed {
-        if open.insert(&file.name, file).is_some() {
+        if unmatched.insert(&file.name, file).is_some() {
             return Err(BundleError::Token(format!("{:?} is listed twice", file.name)));
         }
     }
     let mut structured = BTreeMap::new();
     for (name, content) in files {
-        let signed = open.remove(name.as_str()).ok_or_else(|| BundleError::Unlisted(name.clone()))?;
+        let signed = unmatched.remove(name.as_str()).ok_or_else(|| BundleError::Unlisted(name.clone()))?;
         let algorithm = match signed.algorithm.as_str() {
             "SHA-256" => &digest::SHA256,
             "SHA-384" => &digest::SHA384,
             "SHA-512" => &digest::SHA512,
             other => return Err(BundleError::HashAlgorithm(name.clone(), other.to_owned())),
         };
-        let got = if is_structured(name) {
+        let actual = if is_structured(name) {
             let json = parse_json(name, content)?;
-            let got = digest::digest(algorithm, json.to_canonical().as_bytes());
+            let actual = digest::digest(algorithm, json.to_canonical().as_bytes());
             structured.insert(name.clone(), json);
-            got
+            actual
         } else {
             digest::digest(algorithm, content)
         };
-        if !hex::decode(&signed.hash).is_ok_and(|want| want == got.as_ref()) {
+        if !hex::decode(&signed.hash).is_ok_and(|expected| expected == actual.as_ref()) {
             return Err(BundleError::Digest(name.clone()));
         }
     }
-    match open.keys().next() {
+    match unmatched.keys().next() {
         Some(name) => Err(BundleError::Missing((*name).to_owned())),
         None => Ok(structured),
     }
@@ -219,31 +219,31 @@ pub(super) fn read_contents(
     check_modules: CheckModules,
 ) -> Result<Contents, BundleError> {
     let manifest = structured.remove(MANIFEST).ok_or_else(|| BundleError::Manifest("missing".to_owned()))?;
-    let manifest = Manifest::read(&manifest.to_canonical())?;
+    let manifest = Manifest::parse(&manifest.to_canonical())?;
     let mut data = BTreeMap::new();
     for (name, document) in structured {
         let mut path: Vec<&str> = name.split('/').collect();
         path.pop();
-        tree::graft(&mut data, &path, document)?;
+        tree::insert_document(&mut data, &path, document)?;
     }
     tree::check_roots(&data, "", &manifest)?;
-    let mut texts = Vec::new();
-    let mut rest = BTreeMap::new();
+    let mut sources = Vec::new();
+    let mut other_files = BTreeMap::new();
     for (name, content) in files {
         if name.ends_with(".rego") {
             let text = String::from_utf8(content)
                 .map_err(|_| BundleError::Module(name.clone(), "it is not UTF-8".to_owned()))?;
-            texts.push((name, text));
+            sources.push((name, text));
         } else if !is_structured(&name) {
-            rest.insert(name, content);
+            other_files.insert(name, content);
         }
     }
-    check_modules(&texts, &manifest)?;
-    Ok(Contents { manifest, data, modules: texts, files: rest })
+    check_modules(&sources, &manifest)?;
+    Ok(Contents { manifest, data, modules: sources, files: other_files })
 }
 
 fn check_times(expires: Option<u64>, not_before: Option<u64>, options: &VerifyOptions<'_>) -> Result<(), BundleError> {
-    if let Some(start) = not_before.filter(|start| *start > options.now.saturating_add(CLOCK_SKEW)) {
+    if let Some(start) = not_before.filter(|start| *start > options.now.saturating_add(MAX_CLOCK_SKEW)) {
         return Err(BundleError::NotYetValid(start));
     }
     match expires.filter(|end| options.now >= end.saturating_add(options.stale_grace)) {

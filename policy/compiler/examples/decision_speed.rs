@@ -19,10 +19,10 @@ use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_engine::verify;
 use nova_model::host::Host;
-use nova_policy::publish::{Evaluation, Publish, bundle_for};
+use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine};
 use serde_json::{Map, Value, json};
 
-use self::client::{OpaClient, Remote};
+use self::client::{OpaClient, RemoteEngine};
 
 const WORKLOADS: usize = 1_000;
 /// Of the 20 rules of a workload: 12 to other workloads, 5 to names outside, 1 wildcard, 2 ranges.
@@ -35,27 +35,27 @@ fn main() -> anyhow::Result<()> {
     let data = data()?;
     let inputs = inputs()?;
     println!("| engine | p50 | p99 | mean | load | machine of a thread |\n|---|---:|---:|---:|---:|---:|");
-    for evaluation in [Evaluation::Rego, Evaluation::Wasm] {
-        let bundle = sign(&data, evaluation)?;
-        let before = resident()?;
+    for engine in [EngineKind::Rego, EngineKind::Wasm] {
+        let bundle = sign(&data, engine)?;
+        let before = resident_mb()?;
         let start = Instant::now();
         let policy = load(&bundle, &data.node)?;
         let loaded = start.elapsed();
-        let between = resident()?;
+        let between = resident_mb()?;
         let start = Instant::now();
         policy.warm(2)?;
         let warmed = start.elapsed();
-        let after = resident()?;
+        let after = resident_mb()?;
         let times = measure(&policy, &inputs, INPUTS);
-        row(policy.engine_name(), &times, loaded, warmed, (between - before, after - between));
+        print_row(policy.engine_name(), &times, loaded, warmed, (between - before, after - between));
     }
     if let Some(program) = std::env::args().nth(1) {
-        let policy = load(&sign(&data, Evaluation::Rego)?, &data.node)?;
+        let policy = load(&sign(&data, EngineKind::Rego)?, &data.node)?;
         let dir = std::env::temp_dir().join(format!("nova-decision-speed-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
-        let done = with_server(&program, &dir, &data, &policy, &inputs);
+        let result = with_server(&program, &dir, &data, &policy, &inputs);
         std::fs::remove_dir_all(&dir)?;
-        done?;
+        result?;
     }
     Ok(())
 }
@@ -77,14 +77,14 @@ fn measure(policy: &Policy, inputs: &[Input], count: usize) -> Vec<Duration> {
     times
 }
 
-fn row(name: &str, times: &[Duration], loaded: Duration, warmed: Duration, memory: (i64, i64)) {
+fn print_row(name: &str, times: &[Duration], loaded: Duration, warmed: Duration, memory: (i64, i64)) {
     let micros = |time: Duration| time.as_nanos() as f64 / 1000.0;
-    let at = |part: f64| micros(times[((times.len() - 1) as f64 * part) as usize]);
+    let percentile = |quantile: f64| micros(times[((times.len() - 1) as f64 * quantile) as usize]);
     let mean = micros(times.iter().sum::<Duration>()) / times.len() as f64;
     println!(
         "| {name} | {:.1} us | {:.1} us | {mean:.1} us | {} ms, {} MB | {:.1} ms, {} MB |",
-        at(0.5),
-        at(0.99),
+        percentile(0.5),
+        percentile(0.99),
         loaded.as_millis(),
         memory.0,
         warmed.as_nanos() as f64 / 1e6,
@@ -104,53 +104,53 @@ fn with_server(program: &str, dir: &Path, data: &NodeData, policy: &Policy, inpu
         .stderr(Stdio::null())
         .spawn()
         .context(program.to_owned())?;
-    let measured = ask_server(&socket, data, policy, inputs);
+    let measured = measure_server(&socket, data, policy, inputs);
     server.kill()?;
     server.wait()?;
     let times = measured?;
-    row("OPA server, Unix socket", &times, Duration::ZERO, Duration::ZERO, (0, 0));
+    print_row("OPA server, Unix socket", &times, Duration::ZERO, Duration::ZERO, (0, 0));
     Ok(())
 }
 
-fn ask_server(socket: &Path, data: &NodeData, policy: &Policy, inputs: &[Input]) -> anyhow::Result<Vec<Duration>> {
-    let end = Instant::now() + Duration::from_secs(10);
+fn measure_server(socket: &Path, data: &NodeData, policy: &Policy, inputs: &[Input]) -> anyhow::Result<Vec<Duration>> {
+    let deadline = Instant::now() + Duration::from_secs(10);
     let mut client = loop {
         match OpaClient::connect(socket) {
             Ok(client) => break client,
-            Err(error) if Instant::now() > end => return Err(error.into()),
+            Err(error) if Instant::now() > deadline => return Err(error.into()),
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     };
     client.put_data("nova", data)?;
-    Ok(measure(&policy.with_engine(Remote::new(socket)), inputs, INPUTS / 10))
+    Ok(measure(&policy.with_engine(RemoteEngine::new(socket)), inputs, INPUTS / 10))
 }
 
 fn load(bundle: &[u8], node: &str) -> anyhow::Result<Policy> {
     let mut keys = VerifyKeys::default();
-    let pair = pair()?;
+    let pair = key_pair()?;
     keys.insert("k", pair.algorithm, &pair.public_pem);
     let options = VerifyOptions { keys: &keys, key_id: None, scope: node, now: NOW, stale_grace: 0, newer_than: None };
     Ok(Policy::load(verify(bundle, &options)?)?)
 }
 
-fn sign(data: &NodeData, evaluation: Evaluation) -> anyhow::Result<Vec<u8>> {
-    let key = SigningKey::from_pem(pair()?.private_pem.as_bytes())?;
-    Ok(bundle_for(data, evaluation, &Publish { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 })?)
+fn sign(data: &NodeData, engine: EngineKind) -> anyhow::Result<Vec<u8>> {
+    let key = SigningKey::from_pem(key_pair()?.private_pem.as_bytes())?;
+    Ok(build_bundle_with_engine(data, engine, &PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 })?)
 }
 
-fn pair() -> anyhow::Result<&'static KeyPair> {
+fn key_pair() -> anyhow::Result<&'static KeyPair> {
     static PAIR: std::sync::OnceLock<Option<KeyPair>> = std::sync::OnceLock::new();
     PAIR.get_or_init(|| KeyPair::eddsa().ok()).as_ref().context("no key")
 }
 
 /// Resident memory in MB.
-fn resident() -> anyhow::Result<i64> {
+fn resident_mb() -> anyhow::Result<i64> {
     let text = std::fs::read_to_string("/proc/self/statm")?;
     let pages: i64 = text.split(' ').nth(1).context("statm")?.parse()?;
     Ok(pages * 4096 / 1_000_000)
 }
 
-fn id(workload: usize) -> String {
+fn spiffe_id(workload: usize) -> String {
     format!("spiffe://n/t/t/w/w{workload}")
 }
 
@@ -179,7 +179,7 @@ fn data() -> anyhow::Result<NodeData> {
         for number in 0..PEERS {
             let to = callee(workload, number);
             exact.insert(format!("w{to}.t.nova:443"), json!([rule(workload, number)]));
-            peers[to].insert(id(workload), json!([rule(workload, number)]));
+            peers[to].insert(spiffe_id(workload), json!([rule(workload, number)]));
         }
         for number in PEERS..17 {
             exact.insert(format!("api{number}.example.com:443"), json!([rule(workload, number)]));
@@ -190,7 +190,7 @@ fn data() -> anyhow::Result<NodeData> {
             {"cidr": "10.2.0.0/16", "port": 5432, "rules": [rule(workload, 19)]},
         ]);
         egress.insert(format!("w{workload}"), json!({"exact": exact, "suffix": suffix, "cidr": cidr}));
-        workloads.insert(format!("w{workload}"), json!({"tenant": "t", "spiffe_id": id(workload)}));
+        workloads.insert(format!("w{workload}"), json!({"tenant": "t", "spiffe_id": spiffe_id(workload)}));
     }
     let ingress: Map<String, Value> =
         peers.into_iter().enumerate().map(|(to, peer)| (format!("w{to}"), json!({"https": {"peer": peer}}))).collect();
@@ -210,14 +210,14 @@ fn inputs() -> anyhow::Result<Vec<Input>> {
         let to = callee(workload, number % PEERS);
         let source = format!("w{workload}");
         let path = if number % 3 == 0 { &segments } else { &good };
-        let peer = nova_engine::input::Peer::Own(nova_proto::ids::SpiffeId::new(id(workload))?);
-        let inward = Input::ingress_connect(format!("w{to}"), "https", &peer, [10, 0, 0, 1].into());
+        let peer = nova_engine::input::Peer::Local(nova_proto::ids::SpiffeId::new(spiffe_id(workload))?);
+        let ingress = Input::ingress_connect(format!("w{to}"), "https", &peer, [10, 0, 0, 1].into());
         inputs.push(match number % 10 {
             0..3 => Input::egress_request(source, &Host::parse(&format!("w{to}.t.nova"))?, 443, "GET", path),
             3 => Input::egress_request(source, &Host::parse("api13.example.com")?, 443, "POST", path),
             4 => Input::egress_request(source, &Host::parse("a.wild.example.com")?, 443, "GET", path),
-            5..7 => inward.request("GET", path),
-            7 => inward.request("GET", &bad),
+            5..7 => ingress.request("GET", path),
+            7 => ingress.request("GET", &bad),
             8 => Input::egress_request(source, &Host::parse("w0.u.nova")?, 443, "GET", path),
             _ => Input::egress_request(source, &Host::parse(&format!("w{to}.t.nova"))?, 443, "DELETE", path),
         });

@@ -12,29 +12,29 @@ use crate::rules::MAX_RULES;
 
 /// Callee to its callers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Callers(BTreeMap<String, Vec<String>>);
+pub struct AllowedCallers(BTreeMap<String, Vec<String>>);
 
 /// The file is not such a map.
 #[derive(Debug, Error)]
 #[error("not a map of callees to lists of callers: write {{\"callee\": [\"caller\"]}}")]
-pub struct NotCallers(#[from] serde_json::Error);
+pub struct ParseCallersError(#[from] serde_json::Error);
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum File {
+enum CallersFile {
     Wrapped { allowed_callers: BTreeMap<String, Vec<String>> },
     Bare(BTreeMap<String, Vec<String>>),
 }
 
-impl Callers {
+impl AllowedCallers {
     /// Reads the map, alone or under `allowed_callers`.
     ///
     /// # Errors
     /// When the text is no such map.
-    pub fn from_json(text: &str) -> Result<Self, NotCallers> {
+    pub fn from_json(text: &str) -> Result<Self, ParseCallersError> {
         Ok(match serde_json::from_str(text)? {
-            File::Wrapped { allowed_callers } => Self(allowed_callers),
-            File::Bare(map) => Self(map),
+            CallersFile::Wrapped { allowed_callers } => Self(allowed_callers),
+            CallersFile::Bare(map) => Self(map),
         })
     }
 }
@@ -43,29 +43,29 @@ impl Callers {
 ///
 /// # Errors
 /// Every name in it that cannot stand in a rule.
-pub fn rules_of(callers: &Callers, tenant: &str, port: &str) -> Result<String, Vec<String>> {
-    let mut mistakes = Vec::new();
-    note(&mut mistakes, TenantId::new(tenant));
-    note(&mut mistakes, PortName::new(port));
+pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Result<String, Vec<String>> {
+    let mut diagnostics = Vec::new();
+    record_error(&mut diagnostics, TenantId::new(tenant));
+    record_error(&mut diagnostics, PortName::new(port));
     let mut pairs = BTreeSet::new();
     for (callee, callers) in &callers.0 {
-        let callee = note(&mut mistakes, WorkloadId::new(callee.as_str()));
+        let callee = record_error(&mut diagnostics, WorkloadId::new(callee.as_str()));
         for caller in callers {
-            let caller = note(&mut mistakes, workload(caller, tenant));
+            let caller = record_error(&mut diagnostics, parse_caller(caller, tenant));
             pairs.extend(callee.clone().zip(caller).map(|(callee, caller)| (callee.to_string(), caller.to_string())));
         }
     }
     if pairs.len() > MAX_RULES {
-        mistakes.push(format!("{} pairs, a rules file holds {MAX_RULES}", pairs.len()));
+        diagnostics.push(format!("{} pairs, a rules file holds {MAX_RULES}", pairs.len()));
     }
-    if !mistakes.is_empty() {
-        return Err(mistakes);
+    if !diagnostics.is_empty() {
+        return Err(diagnostics);
     }
-    Ok(write(&pairs, tenant, port))
+    Ok(format_rules(&pairs, tenant, port))
 }
 
 /// A caller by its id, or by its SPIFFE ID in our layout.
-fn workload(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
+fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
     let Some(rest) = caller.strip_prefix("spiffe://") else {
         return WorkloadId::new(caller).map_err(|error| error.to_string());
     };
@@ -76,19 +76,19 @@ fn workload(caller: &str, tenant: &str) -> Result<WorkloadId, String> {
     WorkloadId::new(name).map_err(|error| error.to_string())
 }
 
-fn note<T, E: std::fmt::Display>(mistakes: &mut Vec<String>, value: Result<T, E>) -> Option<T> {
-    value.map_err(|error| mistakes.push(error.to_string())).ok()
+fn record_error<T, E: std::fmt::Display>(diagnostics: &mut Vec<String>, value: Result<T, E>) -> Option<T> {
+    value.map_err(|error| diagnostics.push(error.to_string())).ok()
 }
 
-fn write(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) -> String {
+fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) -> String {
     let mut text = "# Imported from allowed_callers. Every rule opens its whole port: add http blocks.\n".to_owned();
     text += if pairs.is_empty() { "rules: []\n" } else { "rules:\n" };
     let mut used = BTreeSet::new();
     for (index, (callee, caller)) in pairs.iter().enumerate() {
-        let wanted = format!("{caller}-to-{callee}");
+        let preferred_id = format!("{caller}-to-{callee}");
         // Two long names may not fit into an id, and `a-to` and `b` may spell what `a` and `to-b` do.
-        let id = match RuleId::new(wanted.as_str()) {
-            Ok(id) if used.insert(wanted) => id.to_string(),
+        let id = match RuleId::new(preferred_id.as_str()) {
+            Ok(id) if used.insert(preferred_id) => id.to_string(),
             _ => format!("imported-{index}"),
         };
         let _ = writeln!(
@@ -105,29 +105,29 @@ mod tests {
     use crate::testing::{CASE_WORKLOADS, data};
 
     #[test]
-    fn names_that_are_no_workloads_are_all_reported() {
-        assert!(Callers::from_json("[]").is_err() && Callers::from_json("{\"a\": \"b\"}").is_err());
-        let callers = Callers::from_json(r#"{"Service": ["x"], "service-a": ["x y", "spiffe://n/t/u/w/x", "*"]}"#);
-        let mistakes = rules_of(&callers.expect("a map"), "t", "https").expect_err("bad names");
-        assert_eq!(mistakes.len(), 4, "{mistakes:?}");
+    fn reports_all_invalid_names() {
+        assert!(AllowedCallers::from_json("[]").is_err() && AllowedCallers::from_json("{\"a\": \"b\"}").is_err());
+        let callers = AllowedCallers::from_json(r#"{"Service": ["x"], "service-a": ["x y", "spiffe://n/t/u/w/x", "*"]}"#);
+        let diagnostics = generate_rules(&callers.expect("a map"), "t", "https").expect_err("bad names");
+        assert_eq!(diagnostics.len(), 4, "{diagnostics:?}");
     }
 
     #[test]
-    fn a_map_becomes_rules_that_compile_to_the_same_pairs() {
+    fn preserves_caller_pairs() {
         let map = r#"{"allowed_callers": {"service-a": ["x", "spiffe://n/t/t/w/x", "new"], "new": ["service-a"]}}"#;
-        let rules = rules_of(&Callers::from_json(map).expect("a map"), "t", "https").expect("rules");
-        let one = data(&rules, CASE_WORKLOADS, "node-1").expect("they compile");
-        let peers: Vec<_> = one.ingress["service-a"]["https"].peer.keys().collect();
+        let rules = generate_rules(&AllowedCallers::from_json(map).expect("a map"), "t", "https").expect("rules");
+        let compiled = data(&rules, CASE_WORKLOADS, "node-1").expect("they compile");
+        let peers: Vec<_> = compiled.ingress["service-a"]["https"].peer.keys().collect();
         assert_eq!(peers, ["spiffe://n/t/t/w/new", "spiffe://n/t/t/w/x"]);
-        assert!(one.egress["service-a"].exact.contains_key("new.t.nova:443"));
+        assert!(compiled.egress["service-a"].exact.contains_key("new.t.nova:443"));
         assert_eq!(rules.matches("id: ").count(), 3, "{rules}");
     }
 
     #[test]
-    fn ids_stay_unique_whatever_the_names_spell() {
+    fn generates_unique_rule_ids() {
         let long = "a".repeat(60);
         let map = format!(r#"{{"b-to-c": ["a"], "c": ["a-to-b", "{long}"]}}"#);
-        let rules = rules_of(&Callers::from_json(&map).expect("a map"), "t", "https").expect("rules");
+        let rules = generate_rules(&AllowedCallers::from_json(&map).expect("a map"), "t", "https").expect("rules");
         assert!(
             rules.contains("id: a-to-b-to-c,")
                 && rules.contains("id: imported-1,")

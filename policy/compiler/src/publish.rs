@@ -9,7 +9,7 @@ use nova_engine::engine::{VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
 use nova_engine::{REGO, WASM};
 use thiserror::Error;
 
-use crate::compile::{self, Options, SourceText, samples};
+use crate::compile::{self, CompileOptions, SourceText, test_vectors};
 use crate::rules::PemLoader;
 
 /// Its name in a bundle.
@@ -17,7 +17,7 @@ const REGO_FILE: &str = "nova/authz.rego";
 
 /// What the nodes decide with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Evaluation {
+pub enum EngineKind {
     /// The Rego itself, in regorus. All threads share the data.
     #[default]
     Rego,
@@ -27,14 +27,14 @@ pub enum Evaluation {
 
 /// Whether a file of this name has a meaning in a bundle.
 #[must_use]
-pub fn is_part_of_bundle(name: &str) -> bool {
+pub fn is_bundle_file(name: &str) -> bool {
     let base = name.rsplit('/').next().unwrap_or(name);
-    let ours = [".manifest", ".signatures.json", VECTORS_FILE, WASM_FILE];
-    ours.contains(&name) || base == "data.json" || base.ends_with(".rego")
+    let reserved = [".manifest", ".signatures.json", VECTORS_FILE, WASM_FILE];
+    reserved.contains(&name) || base == "data.json" || base.ends_with(".rego")
 }
 
 /// How to sign a bundle.
-pub struct Publish<'a> {
+pub struct PublishOptions<'a> {
     /// The key.
     pub key: &'a SigningKey,
     /// Its id at the verifiers.
@@ -52,7 +52,7 @@ pub struct Publish<'a> {
 pub enum PublishError {
     /// The files have mistakes.
     #[error("{0}")]
-    Mistakes(Report),
+    Diagnostics(Report),
     /// Building or signing failed.
     #[error(transparent)]
     Sign(#[from] SignError),
@@ -68,33 +68,33 @@ pub enum PublishError {
 pub fn publish(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,
-    options: &Options,
+    options: &CompileOptions,
     load: PemLoader<'_>,
-    how: &Publish<'_>,
+    publish_options: &PublishOptions<'_>,
 ) -> Result<Vec<u8>, PublishError> {
-    let data = compile::compile_texts(rules, workloads, options, load).map_err(PublishError::Mistakes)?;
-    bundle_of(&data, how)
+    let data = compile::compile_texts(rules, workloads, options, load).map_err(PublishError::Diagnostics)?;
+    build_bundle(&data, publish_options)
 }
 
 /// Bundles and signs compiled data. The scope of the bundle is the data's node.
 ///
 /// # Errors
 /// When signing fails.
-pub fn bundle_of(data: &NodeData, how: &Publish<'_>) -> Result<Vec<u8>, PublishError> {
-    bundle_for(data, Evaluation::default(), how)
+pub fn build_bundle(data: &NodeData, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
+    build_bundle_with_engine(data, EngineKind::default(), options)
 }
 
 /// Bundles and signs compiled data for a chosen way to evaluate it.
 ///
 /// # Errors
 /// When signing fails.
-pub fn bundle_for(data: &NodeData, evaluation: Evaluation, how: &Publish<'_>) -> Result<Vec<u8>, PublishError> {
-    let expires = how.now.saturating_add(how.expires_in);
+pub fn build_bundle_with_engine(data: &NodeData, engine: EngineKind, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
+    let expires = options.now.saturating_add(options.expires_in);
     let mut manifest = serde_json::json!({
-        "revision": format!("{}@{}", data.node, how.serial),
+        "revision": format!("{}@{}", data.node, options.serial),
         "roots": ["nova"],
         "rego_version": 1,
-        "metadata": { "serial": how.serial, "expires": expires, "node": data.node },
+        "metadata": { "serial": options.serial, "expires": expires, "node": data.node },
     });
     if let Some(workload) = &data.only {
         manifest["metadata"]["only"] = workload.as_str().into();
@@ -102,14 +102,14 @@ pub fn bundle_for(data: &NodeData, evaluation: Evaluation, how: &Publish<'_>) ->
     let mut files = BTreeMap::from([
         ("data.json".to_owned(), serde_json::to_vec(&serde_json::json!({ "nova": data }))?),
         (REGO_FILE.to_owned(), REGO.as_bytes().to_vec()),
-        (VECTORS_FILE.to_owned(), serde_json::to_vec(&samples(data))?),
+        (VECTORS_FILE.to_owned(), serde_json::to_vec(&test_vectors(data))?),
     ]);
-    if evaluation == Evaluation::Wasm {
+    if engine == EngineKind::Wasm {
         // Named exactly as the entry of the archive: OPA compares the two as texts.
         manifest["wasm"] = serde_json::json!([{ "entrypoint": WASM_ENTRY_POINT, "module": WASM_FILE }]);
         files.insert(WASM_FILE.to_owned(), WASM.to_vec());
     }
     files.insert(".manifest".to_owned(), serde_json::to_vec(&manifest)?);
-    let claims = Claims { key_id: how.key_id, scope: &data.node, issued_at: how.now, expires: Some(expires) };
-    Ok(nova_bundle::build(&files, how.key, &claims)?)
+    let claims = Claims { key_id: options.key_id, scope: &data.node, issued_at: options.now, expires: Some(expires) };
+    Ok(nova_bundle::build(&files, options.key, &claims)?)
 }

@@ -9,8 +9,8 @@ use nova_engine::data::NodeData;
 use nova_engine::engine::Policy;
 use nova_engine::verify;
 
-use crate::compile::{Options, SourceText, compile_texts};
-use crate::publish::{Evaluation, Publish, bundle_for};
+use crate::compile::{CompileOptions, SourceText, compile_texts};
+use crate::publish::{EngineKind, PublishOptions, build_bundle_with_engine};
 
 pub(crate) const NOW: u64 = 1_800_000_000;
 
@@ -20,23 +20,23 @@ pub(crate) const CASE_WORKLOADS: &str = include_str!("../tests/data/decision-wor
 /// Compiles for a node; PEM files are the test CA whatever their name.
 pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> Result<NodeData, Report> {
     let load = |_: &str| Ok(include_bytes!("../tests/data/partner-ca.pem").to_vec());
-    let options = Options { node: node.to_owned(), lab: false };
+    let options = CompileOptions { node: node.to_owned(), lab: false };
     let (rules, workloads) =
         (SourceText { file: "rules.yaml", text: rules }, SourceText { file: "endpoints.yaml", text: workloads });
     compile_texts(rules, workloads, &options, &load)
 }
 
 /// Signs, verifies and loads compiled data.
-pub(crate) fn policy_of(data: &NodeData) -> Policy {
-    policy_for(data, Evaluation::Rego)
+pub(crate) fn load_policy(data: &NodeData) -> Policy {
+    load_policy_with(data, EngineKind::Rego)
 }
 
 /// The same for a chosen engine.
-pub(crate) fn policy_for(data: &NodeData, evaluation: Evaluation) -> Policy {
+pub(crate) fn load_policy_with(data: &NodeData, evaluation: EngineKind) -> Policy {
     let pair = KeyPair::eddsa().expect("a key");
     let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
-    let how = Publish { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-    let bundle = bundle_for(data, evaluation, &how).expect("a bundle");
+    let publish = PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
+    let bundle = build_bundle_with_engine(data, evaluation, &publish).expect("a bundle");
     let mut keys = VerifyKeys::default();
     keys.insert("k", pair.algorithm, pair.public_pem);
     let options =
@@ -47,7 +47,7 @@ pub(crate) fn policy_for(data: &NodeData, evaluation: Evaluation) -> Policy {
 /// The policy of rules and workloads for a node.
 pub(crate) fn policy(rules: &str, workloads: &str, node: &str) -> Policy {
     match data(rules, workloads, node) {
-        Ok(data) => policy_of(&data),
+        Ok(data) => load_policy(&data),
         Err(report) => panic!("the rules have mistakes:\n{report}"),
     }
 }

@@ -22,7 +22,7 @@ struct Case {
 }
 
 #[derive(Deserialize)]
-struct HashRow {
+struct HashVector {
     path: String,
     content_b64: String,
     alg: String,
@@ -30,17 +30,17 @@ struct HashRow {
     note: String,
 }
 
-fn folder() -> std::path::PathBuf {
+fn vectors_dir() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/opa-bundle-vectors")
 }
 
-fn read<T: serde::de::DeserializeOwned>(name: &str) -> T {
-    let text = std::fs::read_to_string(folder().join(name)).expect(name);
+fn read_json<T: serde::de::DeserializeOwned>(name: &str) -> T {
+    let text = std::fs::read_to_string(vectors_dir().join(name)).expect(name);
     serde_json::from_str(&text).expect(name)
 }
 
 #[test]
-fn every_bundle_gets_the_recommended_verdict() {
+fn matches_recommended_verdicts() {
     let reasons = BTreeMap::from([
         ("valid-hs256", "key_algorithm"),
         ("scope-missing", "scope_mismatch"),
@@ -66,10 +66,10 @@ fn every_bundle_gets_the_recommended_verdict() {
         ("signed-but-syntax-error", "bad_module"),
         ("truncated", "bad_archive"),
     ]);
-    let cases: Vec<Case> = read("cases.json");
+    let cases: Vec<Case> = read_json("cases.json");
     assert_eq!(cases.len(), 30);
     for case in cases {
-        let bytes = std::fs::read(folder().join(&case.bundle)).expect(&case.bundle);
+        let bytes = std::fs::read(vectors_dir().join(&case.bundle)).expect(&case.bundle);
         let mut keys = VerifyKeys::default();
         for (id, (algorithm, key)) in case.keys {
             keys.insert(id, algorithm, key);
@@ -82,9 +82,9 @@ fn every_bundle_gets_the_recommended_verdict() {
             stale_grace: 0,
             newer_than: None,
         };
-        let got = verify(&bytes, &options);
-        assert_eq!(got.is_ok(), case.recommended_accept, "{}: {:?}", case.name, got.err());
-        let reason = got.map_err(|error| error.reason()).err();
+        let result = verify(&bytes, &options);
+        assert_eq!(result.is_ok(), case.recommended_accept, "{}: {:?}", case.name, result.err());
+        let reason = result.map_err(|error| error.reason()).err();
         if let Some(reason) = reason {
             assert_eq!(Some(&reason), reasons.get(case.name.as_str()), "{}", case.name);
         }
@@ -92,7 +92,7 @@ fn every_bundle_gets_the_recommended_verdict() {
 }
 
 #[test]
-fn a_bundle_that_opa_itself_built_and_signed_is_served() {
+fn loads_bundle_built_by_opa() {
     // Made with `opa build -b . --signing-key key.pem --signing-alg ES256 --claims-file claims.json` of OPA 1.22.3.
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
     let keys = std::fs::read_to_string(data.join("opa-built-keys.json")).expect("keys");
@@ -107,31 +107,31 @@ fn a_bundle_that_opa_itself_built_and_signed_is_served() {
         newer_than: None,
     };
     let policy = nova_engine::engine::Policy::load(verify(&bytes, &options).expect("verifies")).expect("loads");
-    assert!(policy.knows_workload("service-a"));
+    assert!(policy.has_workload("service-a"));
     let other_node = VerifyOptions { scope: "node-2", ..options };
     assert_eq!(verify(&bytes, &other_node).map_err(|error| error.reason()).err(), Some("scope_mismatch"));
 }
 
 #[test]
-fn structured_files_hash_as_opa_hashes_them() {
-    let rows: Vec<HashRow> = read("hash-vectors.json");
+fn file_hashes_match_opa() {
+    let vectors: Vec<HashVector> = read_json("hash-vectors.json");
     let mut compared = 0;
-    for row in rows.iter().filter(|row| row.alg == "SHA-256") {
-        let content = STANDARD.decode(&row.content_b64).expect("base64");
-        let base = row.path.rsplit('/').next().unwrap_or_default();
-        let bytes = match base {
+    for vector in vectors.iter().filter(|vector| vector.alg == "SHA-256") {
+        let content = STANDARD.decode(&vector.content_b64).expect("base64");
+        let file_name = vector.path.rsplit('/').next().unwrap_or_default();
+        let bytes = match file_name {
             // Refused in a bundle whatever their hash.
             "data.yaml" => continue,
             "data.json" | ".manifest" => match Json::parse(&content) {
                 Ok(json) => json.to_canonical().into_bytes(),
                 Err(_) => {
-                    assert!(row.hash.is_empty() || row.note.contains("YAML"), "{}", row.note);
+                    assert!(vector.hash.is_empty() || vector.note.contains("YAML"), "{}", vector.note);
                     continue;
                 }
             },
             _ => content,
         };
-        assert_eq!(hex::encode(digest::digest(&digest::SHA256, &bytes)), row.hash, "{}", row.note);
+        assert_eq!(hex::encode(digest::digest(&digest::SHA256, &bytes)), vector.hash, "{}", vector.note);
         compared += 1;
     }
     assert!(compared >= 20, "only {compared} rows compared");

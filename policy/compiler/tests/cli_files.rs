@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::Mode;
 
-use crate::cli_support::{build, code, folder, run, verify, words};
+use crate::cli_support::{build, exit_code, fixture, run, verify, run_line};
 
-fn pipe(dir: &Path, name: &str) -> PathBuf {
+fn create_fifo(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);
     nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).expect("a pipe");
     path
 }
 
-fn is_pipe(path: &Path) -> bool {
+fn is_fifo(path: &Path) -> bool {
     path.symlink_metadata().expect("still there").file_type().is_fifo()
 }
 
 /// Every command that writes a file, without the name of the file.
-const WRITERS: [&str; 5] = [
+const WRITE_COMMANDS: [&str; 5] = [
     "compile --rules rules.yaml --workloads endpoints.yaml --node node-1 -o",
     "bundle build --rules rules.yaml --workloads endpoints.yaml --node node-1 --key key.pem --key-id k1 -o",
     "import map.json --tenant t -o",
@@ -27,8 +27,8 @@ const WRITERS: [&str; 5] = [
     "keygen -o other.pem --force --key-id k9 --public",
 ];
 
-fn writers() -> tempfile::TempDir {
-    let dir = folder();
+fn write_fixture() -> tempfile::TempDir {
+    let dir = fixture();
     std::fs::write(dir.path().join("map.json"), r#"{"a":["b"]}"#).expect("written");
     std::fs::create_dir(dir.path().join("in")).expect("a folder");
     std::fs::write(dir.path().join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).expect("written");
@@ -36,66 +36,66 @@ fn writers() -> tempfile::TempDir {
 }
 
 #[test]
-fn no_output_takes_the_place_of_a_pipe_or_a_link() {
-    let dir = writers();
-    let at = dir.path();
-    let path = pipe(at, "out");
-    for command in WRITERS {
-        let got = words(at, &format!("{command} out"));
-        let said = String::from_utf8_lossy(&got.stderr).into_owned();
+fn never_replaces_fifo_or_symlink() {
+    let dir = write_fixture();
+    let root = dir.path();
+    let path = create_fifo(root, "out");
+    for command in WRITE_COMMANDS {
+        let output = run_line(root, &format!("{command} out"));
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
         // keygen reads the file of public keys first: a pipe is none.
-        let want = if command.starts_with("keygen") { "not a regular file" } else { "nobody reads the pipe" };
-        assert!(code(&got) == Some(1) && said.contains(want), "{command}: {got:?}");
-        assert!(is_pipe(&path), "{command}");
+        let expected = if command.starts_with("keygen") { "not a regular file" } else { "nobody reads the pipe" };
+        assert!(exit_code(&output) == Some(1) && message.contains(expected), "{command}: {output:?}");
+        assert!(is_fifo(&path), "{command}");
     }
-    for command in &WRITERS[..4] {
+    for command in &WRITE_COMMANDS[..4] {
         let mut reader = std::fs::OpenOptions::new()
             .read(true)
             .custom_flags(nix::fcntl::OFlag::O_NONBLOCK.bits())
             .open(&path)
             .expect("opened");
-        assert_eq!(code(&words(at, &format!("{command} out"))), Some(0), "{command}");
+        assert_eq!(exit_code(&run_line(root, &format!("{command} out"))), Some(0), "{command}");
         let mut content = Vec::new();
         reader.read_to_end(&mut content).expect("what was written");
-        assert!(!content.is_empty() && is_pipe(&path), "{command}");
+        assert!(!content.is_empty() && is_fifo(&path), "{command}");
     }
-    let got = words(at, "keygen --public keys.json --force --key-id k2 -o out");
-    assert!(code(&got) == Some(1) && is_pipe(&path), "{got:?}");
-    for (link, to, want) in [("to-file", "b.tar.gz", Some(0)), ("to-nothing", "none", Some(1))] {
-        std::os::unix::fs::symlink(to, at.join(link)).expect("a link");
-        assert_eq!(code(&build(at, link)), want, "{link}");
-        assert!(at.join(link).is_symlink(), "{link}");
+    let output = run_line(root, "keygen --public keys.json --force --key-id k2 -o out");
+    assert!(exit_code(&output) == Some(1) && is_fifo(&path), "{output:?}");
+    for (link, target, expected) in [("to-file", "b.tar.gz", Some(0)), ("to-nothing", "none", Some(1))] {
+        std::os::unix::fs::symlink(target, root.join(link)).expect("a link");
+        assert_eq!(exit_code(&build(root, link)), expected, "{link}");
+        assert!(root.join(link).is_symlink(), "{link}");
     }
-    assert!(!at.join("none").exists());
-    assert_eq!(code(&build(at, "in")), Some(1), "a folder");
+    assert!(!root.join("none").exists());
+    assert_eq!(exit_code(&build(root, "in")), Some(1), "a folder");
 }
 
 #[test]
-fn standard_output_takes_what_a_file_takes_and_nothing_else() {
-    let dir = writers();
-    let at = dir.path();
-    for command in WRITERS {
-        let got = words(at, &format!("{command} -"));
-        assert!(code(&got) == Some(0) && !got.stdout.is_empty(), "{command}: {got:?}");
+fn writes_only_payload_to_stdout() {
+    let dir = write_fixture();
+    let root = dir.path();
+    for command in WRITE_COMMANDS {
+        let output = run_line(root, &format!("{command} -"));
+        assert!(exit_code(&output) == Some(0) && !output.stdout.is_empty(), "{command}: {output:?}");
         // This one is a pipe, and must stay the test's.
         if !command.starts_with("keygen") {
-            let got = words(at, &format!("{command} /dev/stdout"));
-            assert!(code(&got) == Some(0) && !got.stdout.is_empty(), "{command}: {got:?}");
+            let output = run_line(root, &format!("{command} /dev/stdout"));
+            assert!(exit_code(&output) == Some(0) && !output.stdout.is_empty(), "{command}: {output:?}");
         }
     }
-    let bundle = words(at, &format!("{} -", WRITERS[1]));
-    std::fs::write(at.join("s.tar.gz"), &bundle.stdout).expect("written");
-    assert_eq!(code(&verify(at, "s.tar.gz", "--scope node-1")), Some(0), "{bundle:?}");
-    let refused = words(at, "keygen -o - --public keys.json --key-id k2");
-    assert!(code(&refused) == Some(1) && refused.stdout.is_empty(), "{refused:?}");
-    assert!(!at.join("-").exists());
+    let bundle = run_line(root, &format!("{} -", WRITE_COMMANDS[1]));
+    std::fs::write(root.join("s.tar.gz"), &bundle.stdout).expect("written");
+    assert_eq!(exit_code(&verify(root, "s.tar.gz", "--scope node-1")), Some(0), "{bundle:?}");
+    let rejected = run_line(root, "keygen -o - --public keys.json --key-id k2");
+    assert!(exit_code(&rejected) == Some(1) && rejected.stdout.is_empty(), "{rejected:?}");
+    assert!(!root.join("-").exists());
 }
 
 #[test]
-fn no_input_may_be_a_pipe_or_a_device() {
-    let dir = folder();
-    let at = dir.path();
-    pipe(at, "in");
+fn rejects_non_regular_input_files() {
+    let dir = fixture();
+    let root = dir.path();
+    create_fifo(root, "in");
     for bad in ["in", "/dev/zero", "."] {
         for command in [
             format!("lint --rules {bad} --workloads endpoints.yaml"),
@@ -110,41 +110,41 @@ fn no_input_may_be_a_pipe_or_a_device() {
             format!("review --live {bad} --next b.tar.gz"),
             format!("review --live b.tar.gz --next b.tar.gz --in-use {bad}"),
         ] {
-            let got = words(at, &command);
-            let said = String::from_utf8_lossy(&got.stderr).into_owned();
-            assert!(code(&got) == Some(1) && said.contains("not a regular file"), "{command}: {got:?}");
+            let output = run_line(root, &command);
+            let message = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(exit_code(&output) == Some(1) && message.contains("not a regular file"), "{command}: {output:?}");
         }
-        let rules = std::fs::read_to_string(at.join("rules.yaml")).expect("the rules");
-        std::fs::write(at.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).expect("written");
-        let got = words(at, "lint --rules bad.yaml --workloads endpoints.yaml");
-        let said = String::from_utf8_lossy(&got.stdout).into_owned();
-        assert!(code(&got) == Some(3) && said.contains("not a regular file"), "{got:?}");
+        let rules = std::fs::read_to_string(root.join("rules.yaml")).expect("the rules");
+        std::fs::write(root.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).expect("written");
+        let output = run_line(root, "lint --rules bad.yaml --workloads endpoints.yaml");
+        let message = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(exit_code(&output) == Some(3) && message.contains("not a regular file"), "{output:?}");
     }
 }
 
 #[test]
-fn only_the_files_of_a_bundle_are_signed() {
-    let dir = writers();
-    let at = dir.path();
-    let sign = |folder: &str| run(at, &["bundle", "sign", folder, "--key", "key.pem", "--key-id", "k1", "-o", "s"]);
-    std::fs::create_dir(at.join("rules")).expect("a folder");
-    std::fs::copy(at.join("rules.yaml"), at.join("rules/data.json")).expect("copied");
-    for (file, want) in [("key.pem", "key.pem is no part of a bundle"), ("notes.txt", "notes.txt is no part")] {
-        std::fs::write(at.join("in").join(file), "x").expect("written");
-        let got = sign("in");
-        let said = String::from_utf8_lossy(&got.stderr).into_owned();
-        assert!(code(&got) == Some(1) && said.contains(want), "{got:?}");
-        std::fs::remove_file(at.join("in").join(file)).expect("removed");
+fn sign_rejects_non_bundle_files() {
+    let dir = write_fixture();
+    let root = dir.path();
+    let sign = |dir: &str| run(root, &["bundle", "sign", dir, "--key", "key.pem", "--key-id", "k1", "-o", "s"]);
+    std::fs::create_dir(root.join("rules")).expect("a folder");
+    std::fs::copy(root.join("rules.yaml"), root.join("rules/data.json")).expect("copied");
+    for (file, expected) in [("key.pem", "key.pem is no part of a bundle"), ("notes.txt", "notes.txt is no part")] {
+        std::fs::write(root.join("in").join(file), "x").expect("written");
+        let output = sign("in");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(exit_code(&output) == Some(1) && message.contains(expected), "{output:?}");
+        std::fs::remove_file(root.join("in").join(file)).expect("removed");
     }
-    for (file, content, want) in [("data.json", r#"{"other":1}"#, "in: "), ("a.rego", "package other\n", "in: ")] {
-        std::fs::write(at.join("in").join(file), content).expect("written");
-        let got = sign("in");
-        let said = String::from_utf8_lossy(&got.stderr).into_owned();
-        assert!(code(&got) == Some(1) && said.contains(want), "what no node takes: {got:?}");
-        std::fs::remove_file(at.join("in").join(file)).expect("removed");
+    for (file, content, expected) in [("data.json", r#"{"other":1}"#, "in: "), ("a.rego", "package other\n", "in: ")] {
+        std::fs::write(root.join("in").join(file), content).expect("written");
+        let output = sign("in");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(exit_code(&output) == Some(1) && message.contains(expected), "what no node takes: {output:?}");
+        std::fs::remove_file(root.join("in").join(file)).expect("removed");
     }
-    std::fs::remove_file(at.join("in/.manifest")).expect("removed");
-    let got = sign("in");
-    assert!(code(&got) == Some(1) && String::from_utf8_lossy(&got.stderr).contains("no .manifest"), "{got:?}");
-    assert!(!at.join("s").exists());
+    std::fs::remove_file(root.join("in/.manifest")).expect("removed");
+    let output = sign("in");
+    assert!(exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains("no .manifest"), "{output:?}");
+    assert!(!root.join("s").exists());
 }

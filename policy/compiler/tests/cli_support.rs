@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 /// A file of the tests' data.
-pub(crate) fn data(name: &str) -> PathBuf {
+pub(crate) fn data_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
 }
 
@@ -22,24 +22,24 @@ pub(crate) fn json(output: &Output) -> Value {
 }
 
 /// The exit code.
-pub(crate) fn code(output: &Output) -> Option<i32> {
+pub(crate) fn exit_code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
 /// A folder with rules, workloads, a key and a bundle for node-1.
-pub(crate) fn folder() -> tempfile::TempDir {
+pub(crate) fn fixture() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a folder");
     for (from, to) in [
         ("decision-rules.yaml", "rules.yaml"),
         ("decision-workloads.yaml", "endpoints.yaml"),
         ("partner-ca.pem", "partner-ca.pem"),
     ] {
-        std::fs::copy(data(from), dir.path().join(to)).expect(from);
+        std::fs::copy(data_path(from), dir.path().join(to)).expect(from);
     }
-    let made = run(dir.path(), &["keygen", "-o", "key.pem", "--public", "keys.json", "--key-id", "k1"]);
-    assert_eq!(code(&made), Some(0), "{made:?}");
+    let keygen = run(dir.path(), &["keygen", "-o", "key.pem", "--public", "keys.json", "--key-id", "k1"]);
+    assert_eq!(exit_code(&keygen), Some(0), "{keygen:?}");
     let built = build(dir.path(), "b.tar.gz");
-    assert_eq!(code(&built), Some(0), "{built:?}");
+    assert_eq!(exit_code(&built), Some(0), "{built:?}");
     dir
 }
 
@@ -50,12 +50,12 @@ pub(crate) fn build(dir: &Path, output: &str) -> Output {
 }
 
 /// Verifies a bundle with the folder's keys.
-pub(crate) fn verify(dir: &Path, file: &str, more: &str) -> Output {
-    let args = format!("bundle verify {file} --keys keys.json --key-id k1 {more}");
+pub(crate) fn verify(dir: &Path, file: &str, extra_args: &str) -> Output {
+    let args = format!("bundle verify {file} --keys keys.json --key-id k1 {extra_args}");
     run(dir, &args.split_whitespace().collect::<Vec<_>>())
 }
 
 /// Runs words in the folder.
-pub(crate) fn words(dir: &Path, text: &str) -> Output {
-    run(dir, &text.split_whitespace().collect::<Vec<_>>())
+pub(crate) fn run_line(dir: &Path, args: &str) -> Output {
+    run(dir, &args.split_whitespace().collect::<Vec<_>>())
 }

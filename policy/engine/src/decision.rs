@@ -31,7 +31,7 @@ impl Decision {
     }
 
     /// An engine's answer, if it is one an engine may give: a reason of its own, and `allow` as that reason has it.
-    pub(crate) fn of_engine(self) -> Option<Self> {
+    pub(crate) fn validate_engine_output(self) -> Option<Self> {
         DecisionReason::from_engine(self.reason.as_str()).filter(|reason| reason.allows() == self.allow)?;
         Some(self)
     }

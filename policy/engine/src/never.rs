@@ -7,28 +7,28 @@ use thiserror::Error;
 
 /// Methods that are never carried, also in lower case, which some servers do not mind: CONNECT asks for a tunnel, the others
 /// send back what the request held, credentials too.
-const METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
+const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 
 /// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
 const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
 
 /// Why no rule is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Never {
+pub enum MethodError {
     /// A method that is never carried.
     #[error("CONNECT, TRACE and TRACK are refused whatever the rules say, before they are asked")]
-    Method,
+    Forbidden,
     /// A method override names an unknown method, or several.
     #[error("a method override (x-http-method-override, _method) must name one of {}, whatever the rules say", OVERRIDABLE.join(", "))]
     Override,
 }
 
-impl Never {
+impl MethodError {
     /// The code for programs.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
-            Self::Method => "method_never_carried",
+            Self::Forbidden => "method_never_carried",
             Self::Override => "method_override",
         }
     }
@@ -38,9 +38,9 @@ impl Never {
 ///
 /// # Errors
 /// Why it is refused.
-pub fn check(method: &str, query: Option<&str>) -> Result<(), Never> {
-    if METHODS.iter().any(|never| method.eq_ignore_ascii_case(never)) {
-        return Err(Never::Method);
+pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
+    if FORBIDDEN_METHODS.iter().any(|forbidden| method.eq_ignore_ascii_case(forbidden)) {
+        return Err(MethodError::Forbidden);
     }
     method_override(method, [], query.unwrap_or_default()).map(drop)
 }
@@ -54,35 +54,35 @@ pub fn method_override<'a>(
     method: &str,
     headers: impl IntoIterator<Item = &'a [u8]>,
     query: &str,
-) -> Result<Option<&'static str>, Never> {
+) -> Result<Option<&'static str>, MethodError> {
     let parameters = query.split(['&', ';']).filter_map(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        let name = decoded(name).to_ascii_lowercase();
+        let name = percent_decode(name).to_ascii_lowercase();
         // PHP passes over spaces in front, and reads no further than a NUL.
         let name = name.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
-        is_override_parameter(&Spelling::of(name)).then(|| decoded(value))
+        is_override_parameter(&NormalizedName::new(name)).then(|| percent_decode(value))
     });
     let values = headers.into_iter().map(|value| String::from_utf8_lossy(value).into_owned()).chain(parameters);
-    let mut others = values.filter(|value| !value.eq_ignore_ascii_case(method));
-    let Some(other) = others.next() else { return Ok(None) };
-    let known = OVERRIDABLE.into_iter().find(|known| other.eq_ignore_ascii_case(known));
-    known.filter(|known| others.all(|value| value.eq_ignore_ascii_case(known))).map(Some).ok_or(Never::Override)
+    let mut overrides = values.filter(|value| !value.eq_ignore_ascii_case(method));
+    let Some(first) = overrides.next() else { return Ok(None) };
+    let known = OVERRIDABLE.into_iter().find(|known| first.eq_ignore_ascii_case(known));
+    known.filter(|known| overrides.all(|value| value.eq_ignore_ascii_case(known))).map(Some).ok_or(MethodError::Override)
 }
 
 /// A name in lower case with everything but letters and digits as `-`: CGI, WSGI, Rack and PHP make one variable of `-` and
 /// `_`, and some servers make one of every such byte.
-pub struct Spelling<'a>(Cow<'a, str>);
+pub struct NormalizedName<'a>(Cow<'a, str>);
 
-impl<'a> Spelling<'a> {
+impl<'a> NormalizedName<'a> {
     /// `name` is in lower case, as names of headers are here.
     #[must_use]
-    pub fn of(name: &'a str) -> Self {
-        let is_odd = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-        Self(if name.contains(is_odd) { Cow::Owned(name.replace(is_odd, "-")) } else { Cow::Borrowed(name) })
+    pub fn new(name: &'a str) -> Self {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
+        Self(if name.contains(is_separator) { Cow::Owned(name.replace(is_separator, "-")) } else { Cow::Borrowed(name) })
     }
 }
 
-impl Deref for Spelling<'_> {
+impl Deref for NormalizedName<'_> {
     type Target = str;
 
     fn deref(&self) -> &str {
@@ -92,17 +92,17 @@ impl Deref for Spelling<'_> {
 
 /// Headers that make frameworks act on another method than the one that was decided, by their [`Spelling`].
 #[must_use]
-pub fn is_override(name: &str) -> bool {
+pub fn is_override_header(name: &str) -> bool {
     matches!(name, "x-http-method-override" | "x-http-method" | "x-method-override")
 }
 
 /// Parameters of a query that do the same: `_method`, `_HttpMethod` and `$httpMethod`, and the headers' names.
 fn is_override_parameter(name: &str) -> bool {
-    matches!(name, "-method" | "-httpmethod") || is_override(name)
+    matches!(name, "-method" | "-httpmethod") || is_override_header(name)
 }
 
 /// Escapes decoded once; what is no escape stays.
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn rejects_methods_in_any_case() {
         for method in ["TRACE", "track", "Connect"] {
-            assert_eq!(check(method, None), Err(Never::Method));
+            assert_eq!(check(method, None), Err(MethodError::Forbidden));
         }
     }
 
@@ -154,7 +154,7 @@ mod tests {
             ("GET", "_method"),
             ("PUT", "_method=+PUT"),
         ] {
-            assert_eq!(method_override("GET", [header.as_bytes()], query), Err(Never::Override), "{header} {query}");
+            assert_eq!(method_override("GET", [header.as_bytes()], query), Err(MethodError::Override), "{header} {query}");
         }
     }
 }

@@ -13,7 +13,7 @@ use thiserror::Error;
 use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::input::{Input, Peer};
-use crate::never::{self, Never};
+use crate::never::{self, MethodError};
 use crate::path::{CanonicalPath, PathError};
 use crate::{reference, suggest};
 
@@ -24,25 +24,25 @@ const ANY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// A pair, read but not yet looked up in a bundle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pair {
-    from: From,
+pub struct Query {
+    from: Caller,
     /// Where the caller comes from.
-    at: Option<IpAddr>,
+    source_ip: Option<IpAddr>,
     to: String,
     /// A number or the name of a port.
     port: Option<String>,
-    ask: Ask,
+    operation: Operation,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum From {
+enum Caller {
     Workload(String),
     Identity(SpiffeId),
     Address(IpAddr),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Ask {
+enum Operation {
     Connect,
     Opaque,
     Request(String, CanonicalPath),
@@ -50,26 +50,26 @@ enum Ask {
 
 /// Why a text is no pair, or means nothing on this node.
 #[derive(Debug, Error)]
-pub enum PairError {
+pub enum QueryError {
     /// Not of the form.
     #[error(
         "a pair is written \"x -> service-a GET /v1/orders\", \"x -> api.example.com:443\" or \"x -> db:5432 opaque\""
     )]
-    Form,
+    Syntax,
     /// The path cannot be asked about.
     #[error("the path is refused before policy is asked")]
     Path(#[source] PathError),
     /// No rule is asked about it.
     #[error(transparent)]
-    Never(#[from] Never),
+    Method(#[from] MethodError),
     /// The destination is no host.
     #[error("{0:?} is neither a workload nor a host")]
     Host(String, #[source] HostError),
     /// The caller is neither a workload nor an identity nor an address.
     #[error("{0:?} is neither a workload, nor a SPIFFE ID, nor an address")]
-    From(String),
+    Caller(String),
     /// The port must be named.
-    #[error("name the port of {to}: {}", choice(.known))]
+    #[error("name the port of {to}: {}", format_choices(.known))]
     Port {
         /// Where to.
         to: String,
@@ -88,50 +88,50 @@ pub enum PairError {
     },
     /// Neither end lives here.
     #[error("neither end of the pair is in the bundle of node {0:?}: ask the node where one of them runs")]
-    NotHere(String),
+    NotOnNode(String),
     /// Neither end lives here, but a workload with nearly the name of one does.
-    #[error("there is no workload {name} in the bundle of node {node:?}: did you mean {meant}?")]
+    #[error("there is no workload {name} in the bundle of node {node:?}: did you mean {suggestion}?")]
     Unknown {
         /// The name.
         name: String,
         /// The workload that does.
-        meant: String,
+        suggestion: String,
         /// Where.
         node: String,
     },
 }
 
-fn choice(known: &[String]) -> String {
+fn format_choices(known: &[String]) -> String {
     if known.is_empty() { "the bundle knows none".to_owned() } else { format!("one of {}", known.join(", ")) }
 }
 
-impl FromStr for Pair {
-    type Err = PairError;
+impl FromStr for Query {
+    type Err = QueryError;
 
-    fn from_str(text: &str) -> Result<Self, PairError> {
-        let (from, rest) = text.split_once("->").ok_or(PairError::Form)?;
+    fn from_str(text: &str) -> Result<Self, QueryError> {
+        let (from, rest) = text.split_once("->").ok_or(QueryError::Syntax)?;
         let words: Vec<&str> = rest.split_whitespace().collect();
-        let (to, ask) = match words.as_slice() {
-            [to] => (*to, Ask::Connect),
-            [to, word] if word.eq_ignore_ascii_case("opaque") => (*to, Ask::Opaque),
+        let (to, operation) = match words.as_slice() {
+            [to] => (*to, Operation::Connect),
+            [to, word] if word.eq_ignore_ascii_case("opaque") => (*to, Operation::Opaque),
             [to, method, target] => {
                 never::check(method, target.split_once('?').map(|(_, query)| query))?;
                 let path = match *target {
                     "*" => CanonicalPath::asterisk(),
                     target => CanonicalPath::parse(target.as_bytes())
                         .or_else(|error| CanonicalPath::literal(target.as_bytes()).ok_or(error))
-                        .map_err(PairError::Path)?,
+                        .map_err(QueryError::Path)?,
                 };
-                (*to, Ask::Request((*method).to_owned(), path))
+                (*to, Operation::Request((*method).to_owned(), path))
             }
-            _ => return Err(PairError::Form),
+            _ => return Err(QueryError::Syntax),
         };
         let (to, port) = split_port(to);
         if to.is_empty() || port == Some("") {
-            return Err(PairError::Form);
+            return Err(QueryError::Syntax);
         }
-        let (from, at) = caller(from.trim())?;
-        Ok(Self { from, at, to: to.to_owned(), port: port.map(str::to_owned), ask })
+        let (from, source_ip) = parse_caller(from.trim())?;
+        Ok(Self { from, source_ip, to: to.to_owned(), port: port.map(str::to_owned), operation })
     }
 }
 
@@ -147,142 +147,142 @@ fn split_port(to: &str) -> (&str, Option<&str>) {
 }
 
 /// Who calls, and from where: `x`, `x@10.64.0.3`, `spiffe://...@10.64.0.3`, `10.64.0.3`.
-fn caller(text: &str) -> Result<(From, Option<IpAddr>), PairError> {
-    let (who, at) = match text.rsplit_once('@') {
-        Some((who, at)) => (who, Some(at.parse().map_err(|_| PairError::From(text.to_owned()))?)),
+fn parse_caller(text: &str) -> Result<(Caller, Option<IpAddr>), QueryError> {
+    let (identity, source_ip) = match text.rsplit_once('@') {
+        Some((identity, source_ip)) => (identity, Some(source_ip.parse().map_err(|_| QueryError::Caller(text.to_owned()))?)),
         None => (text, None),
     };
-    match (identified(who)?, at) {
-        (From::Address(_), Some(_)) => Err(PairError::From(text.to_owned())),
-        (From::Address(address), None) => Ok((From::Address(address), Some(address))),
-        (from, at) => Ok((from, at)),
+    match (parse_identity(identity)?, source_ip) {
+        (Caller::Address(_), Some(_)) => Err(QueryError::Caller(text.to_owned())),
+        (Caller::Address(address), None) => Ok((Caller::Address(address), Some(address))),
+        (from, source_ip) => Ok((from, source_ip)),
     }
 }
 
-fn identified(text: &str) -> Result<From, PairError> {
-    let wrong = || PairError::From(text.to_owned());
+fn parse_identity(text: &str) -> Result<Caller, QueryError> {
+    let invalid = || QueryError::Caller(text.to_owned());
     if text.contains("://") {
-        return SpiffeId::new(text).map(From::Identity).map_err(|_| wrong());
+        return SpiffeId::new(text).map(Caller::Identity).map_err(|_| invalid());
     }
     if let Ok(address) = text.parse() {
-        return Ok(From::Address(address));
+        return Ok(Caller::Address(address));
     }
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    if text.is_empty() || !text.bytes().all(plain) {
-        return Err(wrong());
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    if text.is_empty() || !text.bytes().all(is_name_byte) {
+        return Err(invalid());
     }
-    Ok(From::Workload(text.to_owned()))
+    Ok(Caller::Workload(text.to_owned()))
 }
 
-impl Pair {
+impl Query {
     /// What the node of this policy is asked about the pair: the caller's question first. `addresses` knows those of
     /// workloads; where rules ask for the caller's, the callee is asked about each of them.
     ///
     /// # Errors
     /// When neither end lives on the node, or the port or an address that decides is not clear.
-    pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, PairError> {
+    pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
         let mut inputs = Vec::new();
-        if let From::Workload(source) = &self.from {
-            let source = bare(source, data);
+        if let Caller::Workload(source) = &self.from {
+            let source = workload_id(source, data);
             if data.workloads.contains_key(source) {
-                inputs.push(self.asked(self.egress(source, data)?));
+                inputs.push(self.apply_operation(self.egress_input(source, data)?));
             }
         }
-        let target = bare(&self.to, data);
+        let target = workload_id(&self.to, data);
         if data.workloads.contains_key(target)
             && let Some(peer) = self.peer(target, data)
         {
             let number = inputs.first().and_then(Input::dest_port);
             let port = self.ingress_port(target, number, data)?;
-            let asked = |address| self.asked(Input::ingress_connect(target, port.as_str(), &peer, address));
-            let sources = self.sources(data, &asked(ANY_ADDRESS), addresses)?;
-            inputs.extend(sources.into_iter().map(asked));
+            let input_for = |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
+            let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), addresses)?;
+            inputs.extend(source_ips.into_iter().map(input_for));
         }
-        if inputs.is_empty() { Err(self.not_here(data)) } else { Ok(inputs) }
+        if inputs.is_empty() { Err(self.not_on_node_error(data)) } else { Ok(inputs) }
     }
 
-    fn not_here(&self, data: &NodeData) -> PairError {
-        let from = if let From::Workload(name) = &self.from { Some(name) } else { None };
-        let mut names = from.into_iter().chain([&self.to]).map(|name| bare(name, data));
+    fn not_on_node_error(&self, data: &NodeData) -> QueryError {
+        let from = if let Caller::Workload(name) = &self.from { Some(name) } else { None };
+        let mut names = from.into_iter().chain([&self.to]).map(|name| workload_id(name, data));
         let node = data.node.clone();
         match names.find_map(|name| Some((name, suggest::workload(name, data)?))) {
-            Some((name, meant)) => PairError::Unknown { name: name.to_owned(), meant: meant.to_owned(), node },
-            None => PairError::NotHere(node),
+            Some((name, suggestion)) => QueryError::Unknown { name: name.to_owned(), suggestion: suggestion.to_owned(), node },
+            None => QueryError::NotOnNode(node),
         }
     }
 
     /// Where the callee sees the call come from. `input` is what it is asked, from anywhere.
-    fn sources(
+    fn source_ips(
         &self,
         data: &NodeData,
         input: &Input,
         addresses: &dyn Fn(&str) -> Vec<IpAddr>,
-    ) -> Result<Vec<IpAddr>, PairError> {
-        let mut known = match (&self.from, self.at) {
+    ) -> Result<Vec<IpAddr>, QueryError> {
+        let mut known = match (&self.from, self.source_ip) {
             (_, Some(address)) => vec![address],
-            (From::Workload(name), None) => addresses(bare(name, data)),
+            (Caller::Workload(name), None) => addresses(workload_id(name, data)),
             _ => Vec::new(),
         };
-        let decides = reference::looks_at_source(data, input);
+        let depends_on_ip = reference::depends_on_source_ip(data, input);
         match known.as_slice() {
-            [] if decides => {
+            [] if depends_on_ip => {
                 let from = match &self.from {
-                    From::Workload(name) => name.clone(),
-                    From::Identity(id) => id.to_string(),
-                    From::Address(address) => address.to_string(),
+                    Caller::Workload(name) => name.clone(),
+                    Caller::Identity(id) => id.to_string(),
+                    Caller::Address(address) => address.to_string(),
                 };
-                return Err(PairError::Address { from, to: self.to.clone() });
+                return Err(QueryError::Address { from, to: self.to.clone() });
             }
             [] => known.push(ANY_ADDRESS),
-            _ if !decides => known.truncate(1),
+            _ if !depends_on_ip => known.truncate(1),
             _ => {}
         }
         Ok(known)
     }
 
-    fn asked(&self, connect: Input) -> Input {
-        match &self.ask {
-            Ask::Connect => connect,
-            Ask::Opaque => connect.opaque(),
-            Ask::Request(method, path) => {
+    fn apply_operation(&self, connect: Input) -> Input {
+        match &self.operation {
+            Operation::Connect => connect,
+            Operation::Opaque => connect.opaque(),
+            Operation::Request(method, path) => {
                 // Parsing has rejected invalid overrides.
                 let query = path.path_and_query().split_once('?').map_or("", |(_, query)| query);
-                let other = never::method_override(method, [], query).unwrap_or_default();
-                connect.request(method, path).with_method_override(other)
+                let overridden = never::method_override(method, [], query).unwrap_or_default();
+                connect.request(method, path).with_method_override(overridden)
             }
         }
     }
 
-    fn egress(&self, source: &str, data: &NodeData) -> Result<Input, PairError> {
-        let host = Host::parse(&self.to).map_err(|error| PairError::Host(self.to.clone(), error))?;
-        let mut ports = ports_of(&self.to, data);
+    fn egress_input(&self, source: &str, data: &NodeData) -> Result<Input, QueryError> {
+        let host = Host::parse(&self.to).map_err(|error| QueryError::Host(self.to.clone(), error))?;
+        let mut ports = known_ports(&self.to, data);
         // Where the source has rules for one port only, that one is meant.
-        let own: Vec<(String, u16)> = granted_ports(source, &self.to, data);
-        if self.port.is_none() && own.len() == 1 {
-            ports = own;
+        let granted: Vec<(String, u16)> = granted_ports(source, &self.to, data);
+        if self.port.is_none() && granted.len() == 1 {
+            ports = granted;
         }
         let known = || ports.iter().map(|(name, number)| format!("{name} ({number})")).collect();
-        let unclear = || PairError::Port { to: self.to.clone(), known: known() };
+        let port_error = || QueryError::Port { to: self.to.clone(), known: known() };
         let port = match self.port.as_deref() {
             Some(text) => match parse_port(text) {
                 Ok(port) => port,
-                Err(_) => ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(unclear)?,
+                Err(_) => ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?,
             },
             None => match ports.as_slice() {
                 [] => DEFAULT_PORT,
                 [(_, only)] => *only,
-                _ => return Err(unclear()),
+                _ => return Err(port_error()),
             },
         };
         Ok(Input::egress_connect(source, &host, port))
     }
 
     /// The port by name; `number` is what the caller's end was asked about.
-    fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, PairError> {
+    fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, QueryError> {
         let mut known: Vec<String> =
             data.ingress.get(target).into_iter().flat_map(|ports| ports.keys().cloned()).collect();
-        let numbered = ports_of(target, data);
+        let numbered = known_ports(target, data);
         known.extend(numbered.iter().map(|(name, _)| name.clone()));
         known.sort();
         known.dedup();
@@ -295,34 +295,34 @@ impl Pair {
                     (Some(name), ..) => Ok(name),
                     // Nobody on this node calls it, so its number is not in the bundle; but there is only one.
                     (None, Some(_), [only]) => Ok(only.clone()),
-                    (None, Some(_), _) => Err(PairError::Port { to: target.to_owned(), known }),
+                    (None, Some(_), _) => Err(QueryError::Port { to: target.to_owned(), known }),
                     (None, None, _) => Ok(text.to_owned()),
                 }
             }
             None if known.len() == 1 => Ok(known.remove(0)),
             None if number.is_some() => match numbered.iter().find(|(_, port)| Some(*port) == number) {
                 Some((name, _)) => Ok(name.clone()),
-                None => Err(PairError::Port { to: target.to_owned(), known }),
+                None => Err(QueryError::Port { to: target.to_owned(), known }),
             },
-            None => Err(PairError::Port { to: target.to_owned(), known }),
+            None => Err(QueryError::Port { to: target.to_owned(), known }),
         }
     }
 
     /// The caller as the callee sees it; none for a workload whose identity this bundle does not know.
     fn peer(&self, target: &str, data: &NodeData) -> Option<Peer> {
         match &self.from {
-            From::Address(_) => Some(Peer::Anonymous),
-            From::Workload(name) => identity_of(bare(name, data), target, data).map(Peer::Own),
-            From::Identity(id) => Some(match ca_of(id.as_str(), target, data) {
+            Caller::Address(_) => Some(Peer::Anonymous),
+            Caller::Workload(name) => workload_identity(workload_id(name, data), target, data).map(Peer::Local),
+            Caller::Identity(id) => Some(match external_ca_for(id.as_str(), target, data) {
                 Some(ca) => Peer::External { ca: ca.into(), id: id.clone() },
-                None => Peer::Own(id.clone()),
+                None => Peer::Local(id.clone()),
             }),
         }
     }
 }
 
 /// The workload id in `x` or `x.t.nova`.
-fn bare<'n>(name: &'n str, data: &NodeData) -> &'n str {
+fn workload_id<'n>(name: &'n str, data: &NodeData) -> &'n str {
     match name.strip_suffix(".nova").and_then(|rest| rest.rsplit_once('.')) {
         Some((workload, tenant)) if data.workloads.get(workload).is_none_or(|entry| entry.tenant == tenant) => workload,
         _ => name,
@@ -330,10 +330,10 @@ fn bare<'n>(name: &'n str, data: &NodeData) -> &'n str {
 }
 
 /// Names and numbers of a workload's ports, as far as the bundle has them.
-fn ports_of(to: &str, data: &NodeData) -> Vec<(String, u16)> {
+fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
     let mut ports: Vec<(String, u16)> =
         data.targets.keys().flat_map(|source| granted_ports(source, to, data)).collect();
-    if let Some(entry) = data.workloads.get(bare(to, data)) {
+    if let Some(entry) = data.workloads.get(workload_id(to, data)) {
         ports.extend(entry.ports.iter().map(|(name, port)| (name.clone(), port.port)));
     }
     ports.sort();
@@ -357,20 +357,20 @@ fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> 
 }
 
 /// The identity of a workload: of this node, or of a peer that some rule of `target` names.
-fn identity_of(workload: &str, target: &str, data: &NodeData) -> Option<SpiffeId> {
+fn workload_identity(workload: &str, target: &str, data: &NodeData) -> Option<SpiffeId> {
     if let Some(entry) = data.workloads.get(workload) {
         return Some(entry.spiffe_id.clone());
     }
     let peers = data.ingress.get(target)?.values().flat_map(|port| port.peer.keys());
-    let of_peer = peers
+    let from_rules = peers
         .filter(|id| id.rsplit_once("/w/").is_some_and(|(_, name)| name == workload))
         .find_map(|id| SpiffeId::new(id).ok());
     let tenant = data.workloads.get(target).map(|entry| entry.tenant.as_str()).unwrap_or_default();
-    of_peer.or_else(|| SpiffeId::new(format!("spiffe://{}/t/{tenant}/w/{workload}", data.trust_domain)).ok())
+    from_rules.or_else(|| SpiffeId::new(format!("spiffe://{}/t/{tenant}/w/{workload}", data.trust_domain)).ok())
 }
 
 /// The external CA whose peers this identity would be among.
-fn ca_of(id: &str, target: &str, data: &NodeData) -> Option<String> {
+fn external_ca_for(id: &str, target: &str, data: &NodeData) -> Option<String> {
     if id.strip_prefix("spiffe://").is_some_and(|rest| rest.split('/').next() == Some(data.trust_domain.as_str())) {
         return None;
     }

@@ -3,27 +3,27 @@
 
 use std::net::IpAddr;
 
-use crate::condition::{self, About, RuleEntry, hold};
+use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
 use crate::data::{ExternalPeers, NodeData};
 use crate::decision::{Decision, DecisionReason};
-use crate::input::{Direction, Input, Phase, is_own_ca};
+use crate::input::{Direction, Input, Phase, is_local_ca};
 
 /// The rules of the input's pair, lowest rank first.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
-    let listed = match input.direction() {
-        Direction::Egress => egress(data, input),
-        Direction::Ingress => ingress(data, input),
+    let found = match input.direction() {
+        Direction::Egress => egress_rules(data, input),
+        Direction::Ingress => ingress_rules(data, input),
     };
-    let mut rules = listed.unwrap_or_default();
-    rules.retain(|rule| hold(About::Pair, rule, input));
+    let mut rules = found.unwrap_or_default();
+    rules.retain(|rule| all_hold(ConditionScope::Pair, rule, input));
     rules.sort_by_key(|rule| rule.rank);
     rules.dedup_by_key(|rule| rule.rank);
     rules
 }
 
 /// What the candidates say about the request.
-pub fn verdict(candidates: &[&RuleEntry], input: &Input) -> Decision {
-    let mut usable = candidates.iter().filter(|rule| hold(About::Supervisor, rule, input));
+pub fn decide(candidates: &[&RuleEntry], input: &Input) -> Decision {
+    let mut usable = candidates.iter().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input));
     match input.phase() {
         Phase::Connect if usable.next().is_some() => {
             Decision { allow: true, ..Decision::deny(DecisionReason::Connect) }
@@ -31,23 +31,23 @@ pub fn verdict(candidates: &[&RuleEntry], input: &Input) -> Decision {
         Phase::Connect => Decision::deny(DecisionReason::NoGrant),
         _ if candidates.is_empty() => Decision::deny(DecisionReason::NoGrant),
         Phase::Opaque => match usable.find(|rule| rule.l4) {
-            Some(rule) => granted(rule),
+            Some(rule) => allow_by(rule),
             None => Decision::deny(DecisionReason::NeedsOpaqueGrant),
         },
-        Phase::Request => match usable.find(|rule| hold(About::Request, rule, input)) {
-            Some(rule) => granted(rule),
-            None => refusal(candidates, input).map_or_else(|| missed(candidates, input), Decision::deny),
+        Phase::Request => match usable.find(|rule| all_hold(ConditionScope::Request, rule, input)) {
+            Some(rule) => allow_by(rule),
+            None => condition_denial(candidates, input).map_or_else(|| decide_mismatch(candidates, input), Decision::deny),
         },
     }
 }
 
 /// The reason that a condition has of its own for denying the input to all of these rules.
-fn refusal(rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
-    condition::ALL.iter().find_map(|condition| condition.refusal(rules, input))
+fn condition_denial(rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
+    condition::ALL.iter().find_map(|condition| condition.denial_reason(rules, input))
 }
 
 /// The rules in the lists that the input leads to.
-fn egress<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
+fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
     let egress = data.egress.get(input.workload())?;
     let host = input.dest_host()?;
     let address: Option<IpAddr> = host.parse().ok();
@@ -68,22 +68,22 @@ fn egress<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
 }
 
 /// Whether the answer to an input of ingress is another one for callers from elsewhere.
-pub(crate) fn looks_at_source(data: &NodeData, input: &Input) -> bool {
+pub(crate) fn depends_on_source_ip(data: &NodeData, input: &Input) -> bool {
     let port = || data.ingress.get(input.workload())?.get(input.port()?);
     let has_ranges = port().is_some_and(|port| !port.cidr.is_empty());
-    has_ranges || ingress(data, input).is_some_and(|rules| rules.iter().any(|rule| rule.src.is_some()))
+    has_ranges || ingress_rules(data, input).is_some_and(|rules| rules.iter().any(|rule| rule.src.is_some()))
 }
 
-fn ingress<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
+fn ingress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
     let port = data.ingress.get(input.workload())?.get(input.port()?)?;
     let mut rules: Vec<&RuleEntry> = Vec::new();
     if let (Some(peer), Some(ca)) = (input.peer(), input.peer_ca())
-        && is_own_ca(ca)
+        && is_local_ca(ca)
     {
         rules.extend(port.peer.get(peer).into_iter().flatten());
     }
     if let Some(external) = input.peer_ca().and_then(|ca| port.external.get(ca)) {
-        named(external, input, &mut rules);
+        add_external_rules(external, input, &mut rules);
     }
     if let Some(address) = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok()) {
         let ranges = port.cidr.iter().filter(|entry| entry.cidr.contains(&address));
@@ -98,7 +98,7 @@ fn ingress<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> 
 }
 
 /// The rules of an external CA for the names of this peer.
-fn named<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut Vec<&'d RuleEntry>) {
+fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut Vec<&'d RuleEntry>) {
     if let Some(peer) = input.peer() {
         rules.extend(peers.exact.get(peer).into_iter().flatten());
         let prefixes = peers.prefix.iter().filter(|entry| peer.starts_with(&entry.prefix));
@@ -106,8 +106,8 @@ fn named<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut Vec<&'d RuleEn
     }
     for name in input.peer_dns() {
         rules.extend(peers.dns.get(&**name).into_iter().flatten());
-        let families = peers.dns_suffix.iter().filter(|entry| name.ends_with(&entry.suffix));
-        rules.extend(families.flat_map(|entry| &entry.rules));
+        let suffixes = peers.dns_suffix.iter().filter(|entry| name.ends_with(&entry.suffix));
+        rules.extend(suffixes.flat_map(|entry| &entry.rules));
     }
     if let Some(name) = input.peer_cn() {
         rules.extend(peers.cn.get(name).into_iter().flatten());
@@ -116,19 +116,19 @@ fn named<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut Vec<&'d RuleEn
 
 /// What an engine's answer comes to where a condition has a reason of its own to deny. The Rego of a bundle may be older than that
 /// condition and know nothing of it; its rules never meant such inputs, and none of them says that it accepts one.
-pub(crate) fn held_to_refusals(decision: Decision, data: &NodeData, input: &Input) -> Decision {
+pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
     // What no rule at all accepts is what some rule would have to accept.
-    if matches!(decision.reason, Reason::NoGrant | Reason::EngineError) || refusal(&[], input).is_none() {
+    if matches!(decision.reason, Reason::NoGrant | Reason::EngineError) || condition_denial(&[], input).is_none() {
         return decision;
     }
-    let is_meant = |rule: &&RuleEntry| decision.reason != Reason::Rule || *rule.id == *decision.rule_id;
+    let is_deciding_rule = |rule: &&RuleEntry| decision.reason != Reason::Rule || *rule.id == *decision.rule_id;
     let mut rules = candidates(data, input);
-    rules.retain(is_meant);
-    refusal(&rules, input).map_or(decision, Decision::deny)
+    rules.retain(is_deciding_rule);
+    condition_denial(&rules, input).map_or(decision, Decision::deny)
 }
 
-fn granted(rule: &RuleEntry) -> Decision {
+fn allow_by(rule: &RuleEntry) -> Decision {
     Decision {
         allow: true,
         would_deny: false,
@@ -140,9 +140,9 @@ fn granted(rule: &RuleEntry) -> Decision {
 
 /// No rule matched: let it through only when the whole pair is in audit mode and could grant, no credential is at stake,
 /// and the request does not turn into uninspected bytes.
-fn missed(candidates: &[&RuleEntry], input: &Input) -> Decision {
-    let harmless = |rule: &&RuleEntry| rule.audit && rule.credential.is_empty() && hold(About::Supervisor, rule, input);
-    let audit = input.upgrade().is_none() && candidates.iter().all(harmless);
+fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
+    let is_audit_only = |rule: &&RuleEntry| rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input);
+    let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
     match candidates.first().filter(|_| audit) {
         Some(rule) => Decision {
             allow: true,

@@ -7,7 +7,7 @@ use aws_lc_rs::digest;
 use serde::Serialize;
 
 /// Longest text of a cell; a list of paths may be long.
-const MAX_TEXT: usize = 300;
+const MAX_TEXT_LEN: usize = 300;
 
 /// Every kind with its name from one list, so that no table of kinds can miss one.
 macro_rules! kinds {
@@ -123,9 +123,9 @@ pub struct Risk {
 
 /// Risks found so far. One change shows at the caller, at the callee and under every alias; it is one risk.
 #[derive(Default)]
-pub struct Found(BTreeSet<Risk>);
+pub struct RiskSet(BTreeSet<Risk>);
 
-impl Found {
+impl RiskSet {
     pub fn add(
         &mut self,
         kind: Kind,
@@ -134,12 +134,12 @@ impl Found {
         before: impl Into<String>,
         after: impl Into<String>,
     ) {
-        let (before, after) = (short(before.into()), short(after.into()));
+        let (before, after) = (truncate(before.into()), truncate(after.into()));
         self.0.insert(Risk { kind, pair: pair.into(), rule: rule.to_owned(), before, after });
     }
 
     /// Adds a risk unless both sides are the same.
-    pub fn difference(&mut self, kind: Kind, pair: &str, rule: &str, before: Option<String>, after: Option<String>) {
+    pub fn add_if_changed(&mut self, kind: Kind, pair: &str, rule: &str, before: Option<String>, after: Option<String>) {
         if before != after {
             let text = |side: Option<String>| side.unwrap_or_else(|| "(none)".to_owned());
             self.add(kind, pair, rule, text(before), text(after));
@@ -157,11 +157,11 @@ pub fn or_none(text: &str) -> String {
 }
 
 /// Cut texts keep a digest, so that the hash over the risks still stands for the whole of them.
-fn short(text: String) -> String {
-    if text.len() <= MAX_TEXT {
+fn truncate(text: String) -> String {
+    if text.len() <= MAX_TEXT_LEN {
         return text;
     }
-    let end = (0..=MAX_TEXT).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let end = (0..=MAX_TEXT_LEN).rev().find(|index| text.is_char_boundary(*index)).unwrap_or(0);
     format!("{}... ({} bytes, {})", &text[..end], text.len(), hash(text.as_bytes()))
 }
 

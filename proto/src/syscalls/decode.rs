@@ -2,137 +2,137 @@
 
 use super::encode::kind;
 use super::{
-    ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, Answer, BadMessage, Call, FILES_MAX, FILTER_MAX, File, PATHS_MAX, Plan,
-    Question, Start, TEXT_MAX,
+    MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, SyscallResponse, MalformedMessageError, PendingCall, MAX_FILES, MAX_FILTER_INSTRUCTIONS, ExecFile, MAX_PATHS, LaunchPlan,
+    SyscallRequest, ExecTarget, MAX_TEXT_LEN,
 };
 
 /// Length of a `struct sock_filter`.
-const INSTRUCTION: usize = 8;
+const INSTRUCTION_LEN: usize = 8;
 /// Filters of one plan.
-const FILTERS_MAX: usize = 8;
+const MAX_FILTERS: usize = 8;
 
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn take(&mut self, length: usize) -> Result<&'a [u8], BadMessage> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(BadMessage)?;
+    fn take(&mut self, length: usize) -> Result<&'a [u8], MalformedMessageError> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(MalformedMessageError)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], BadMessage> {
-        self.take(N)?.try_into().map_err(|_| BadMessage)
+    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], MalformedMessageError> {
+        self.take(N)?.try_into().map_err(|_| MalformedMessageError)
     }
 
-    fn u8(&mut self) -> Result<u8, BadMessage> {
+    fn u8(&mut self) -> Result<u8, MalformedMessageError> {
         self.bytes().map(u8::from_be_bytes)
     }
 
-    fn u16(&mut self) -> Result<u16, BadMessage> {
+    fn u16(&mut self) -> Result<u16, MalformedMessageError> {
         self.bytes().map(u16::from_be_bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, BadMessage> {
+    fn u32(&mut self) -> Result<u32, MalformedMessageError> {
         self.bytes().map(u32::from_be_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, BadMessage> {
+    fn u64(&mut self) -> Result<u64, MalformedMessageError> {
         self.bytes().map(u64::from_be_bytes)
     }
 
-    fn flag(&mut self) -> Result<bool, BadMessage> {
+    fn flag(&mut self) -> Result<bool, MalformedMessageError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(BadMessage),
+            _ => Err(MalformedMessageError),
         }
     }
 
-    fn text(&mut self, most: usize) -> Result<Vec<u8>, BadMessage> {
+    fn text(&mut self, max_len: usize) -> Result<Vec<u8>, MalformedMessageError> {
         let length = usize::from(self.u16()?);
-        if length > most { Err(BadMessage) } else { self.take(length).map(<[u8]>::to_vec) }
+        if length > max_len { Err(MalformedMessageError) } else { self.take(length).map(<[u8]>::to_vec) }
     }
 
-    fn all<T>(&mut self, most: usize, read: impl Fn(&mut Self) -> Result<T, BadMessage>) -> Result<Vec<T>, BadMessage> {
+    fn list<T>(&mut self, max_count: usize, read: impl Fn(&mut Self) -> Result<T, MalformedMessageError>) -> Result<Vec<T>, MalformedMessageError> {
         let count = usize::from(self.u16()?);
-        if count > most { Err(BadMessage) } else { (0..count).map(|_| read(self)).collect() }
+        if count > max_count { Err(MalformedMessageError) } else { (0..count).map(|_| read(self)).collect() }
     }
 
-    fn end<T>(self, message: T) -> Result<T, BadMessage> {
-        if self.0.is_empty() { Ok(message) } else { Err(BadMessage) }
+    fn finish<T>(self, message: T) -> Result<T, MalformedMessageError> {
+        if self.0.is_empty() { Ok(message) } else { Err(MalformedMessageError) }
     }
 }
 
-impl Question {
+impl SyscallRequest {
     /// Reads a message, without its length in front.
     ///
     /// # Errors
     /// When it is not exactly one question.
-    pub fn decode(message: &[u8]) -> Result<Self, BadMessage> {
+    pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
         let mut reader = Reader(message);
-        let question = match reader.u8()? {
+        let request = match reader.u8()? {
             kind::START => Self::Start { id: reader.u64()?, arch: reader.u32()? },
-            kind::CALL => Self::Call(call(&mut reader)?),
-            kind::REFUSED => Self::Refused {
+            kind::CALL => Self::Call(decode_call(&mut reader)?),
+            kind::DENIED => Self::Denied {
                 arch: reader.u32()?,
                 number: reader.u32()?,
-                is_unanswered: reader.flag()?,
+                timed_out: reader.flag()?,
                 count: reader.u64()?,
             },
-            _ => return Err(BadMessage),
+            _ => return Err(MalformedMessageError),
         };
-        reader.end(question)
+        reader.finish(request)
     }
 }
 
-fn call(reader: &mut Reader<'_>) -> Result<Call, BadMessage> {
+fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall, MalformedMessageError> {
     let (id, thread, arch, number) = (reader.u64()?, reader.u32()?, reader.u32()?, reader.u32()?);
     let mut registers = [0; 6];
     for register in &mut registers {
         *register = reader.u64()?;
     }
-    let start = if reader.flag()? { Some(start(reader)?) } else { None };
-    Ok(Call { id, thread, arch, number, registers, start })
+    let exec = if reader.flag()? { Some(decode_exec_target(reader)?) } else { None };
+    Ok(PendingCall { id, thread, arch, number, registers, exec })
 }
 
-fn start(reader: &mut Reader<'_>) -> Result<Start, BadMessage> {
-    let files = reader.all(FILES_MAX, |reader| {
-        let path = reader.text(TEXT_MAX)?;
+fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget, MalformedMessageError> {
+    let files = reader.list(MAX_FILES, |reader| {
+        let path = reader.text(MAX_TEXT_LEN)?;
         let sha256 = if reader.flag()? { Some(reader.bytes()?) } else { None };
-        Ok(File { path, sha256 })
+        Ok(ExecFile { path, sha256 })
     })?;
-    let arguments = reader.all(ARGUMENTS_MAX, |reader| reader.text(ARGUMENT_BYTES_MAX))?;
-    let is_short = arguments.iter().map(Vec::len).sum::<usize>() <= ARGUMENT_BYTES_MAX;
+    let arguments = reader.list(MAX_ARGUMENTS, |reader| reader.text(MAX_ARGUMENT_BYTES))?;
+    let within_limit = arguments.iter().map(Vec::len).sum::<usize>() <= MAX_ARGUMENT_BYTES;
     // The last part of a message: those of older guests end before it.
     let has_loader = !reader.0.is_empty();
-    let loader = if has_loader { reader.text(TEXT_MAX)? } else { Vec::new() };
-    if is_short && has_loader != loader.is_empty() { Ok(Start { files, arguments, loader }) } else { Err(BadMessage) }
+    let loader = if has_loader { reader.text(MAX_TEXT_LEN)? } else { Vec::new() };
+    if within_limit && has_loader != loader.is_empty() { Ok(ExecTarget { files, arguments, loader }) } else { Err(MalformedMessageError) }
 }
 
-impl Answer {
+impl SyscallResponse {
     /// Reads a message, without its length in front.
     ///
     /// # Errors
     /// When it is not exactly one answer.
-    pub fn decode(message: &[u8]) -> Result<Self, BadMessage> {
+    pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
         let mut reader = Reader(message);
         let (kind, id) = (reader.u8()?, reader.u64()?);
-        let answer = match kind {
+        let response = match kind {
             kind::PLAN => {
-                let filters = reader.all(FILTERS_MAX, |reader| reader.text(FILTER_MAX * INSTRUCTION))?;
-                if filters.iter().any(|filter| filter.is_empty() || filter.len() % INSTRUCTION != 0) {
-                    return Err(BadMessage);
+                let filters = reader.list(MAX_FILTERS, |reader| reader.text(MAX_FILTER_INSTRUCTIONS * INSTRUCTION_LEN))?;
+                if filters.iter().any(|filter| filter.is_empty() || filter.len() % INSTRUCTION_LEN != 0) {
+                    return Err(MalformedMessageError);
                 }
-                let execute = reader.all(PATHS_MAX, |reader| reader.text(TEXT_MAX))?;
-                Self::Plan { id, plan: Plan { filters, execute, hold_ms: reader.u32()? } }
+                let executable_paths = reader.list(MAX_PATHS, |reader| reader.text(MAX_TEXT_LEN))?;
+                Self::Plan { id, plan: LaunchPlan { filters, executable_paths, hold_ms: reader.u32()? } }
             }
             kind::NO_PLAN => {
-                let why = String::from_utf8(reader.text(TEXT_MAX)?).map_err(|_| BadMessage)?;
-                Self::NoPlan { id, why }
+                let reason = String::from_utf8(reader.text(MAX_TEXT_LEN)?).map_err(|_| MalformedMessageError)?;
+                Self::NoPlan { id, reason }
             }
             kind::VERDICT => Self::Verdict { id, errno: reader.u16()? },
-            _ => return Err(BadMessage),
+            _ => return Err(MalformedMessageError),
         };
-        reader.end(answer)
+        reader.finish(response)
     }
 }

@@ -1,12 +1,12 @@
 //! Messages as bytes.
 
-use super::{Answer, Call, File, HEAD_LEN, Plan, Question, Start};
+use super::{SyscallResponse, PendingCall, ExecFile, HEADER_LEN, LaunchPlan, SyscallRequest, ExecTarget};
 
 /// Kinds of messages: the first byte.
 pub(super) mod kind {
     pub(in crate::syscalls) const START: u8 = 1;
     pub(in crate::syscalls) const CALL: u8 = 2;
-    pub(in crate::syscalls) const REFUSED: u8 = 3;
+    pub(in crate::syscalls) const DENIED: u8 = 3;
     pub(in crate::syscalls) const PLAN: u8 = 16;
     pub(in crate::syscalls) const NO_PLAN: u8 = 17;
     pub(in crate::syscalls) const VERDICT: u8 = 18;
@@ -17,12 +17,12 @@ struct Writer(Vec<u8>);
 
 impl Writer {
     fn new(kind: u8) -> Self {
-        let mut bytes = vec![0; HEAD_LEN];
+        let mut bytes = vec![0; HEADER_LEN];
         bytes.push(kind);
         Self(bytes)
     }
 
-    fn number<const N: usize>(mut self, bytes: [u8; N]) -> Self {
+    fn fixed<const N: usize>(mut self, bytes: [u8; N]) -> Self {
         self.0.extend_from_slice(&bytes);
         self
     }
@@ -35,77 +35,77 @@ impl Writer {
         self
     }
 
-    fn all<T>(self, items: &[T], write: impl Fn(Self, &T) -> Self) -> Self {
+    fn list<T>(self, items: &[T], write: impl Fn(Self, &T) -> Self) -> Self {
         let count = u16::try_from(items.len()).unwrap_or(u16::MAX);
-        items.iter().take(count.into()).fold(self.number(count.to_be_bytes()), write)
+        items.iter().take(count.into()).fold(self.fixed(count.to_be_bytes()), write)
     }
 
-    fn whole(mut self) -> Vec<u8> {
-        let length = u32::try_from(self.0.len() - HEAD_LEN).unwrap_or(u32::MAX);
-        if let Some(head) = self.0.first_chunk_mut::<HEAD_LEN>() {
-            *head = length.to_be_bytes();
+    fn finish(mut self) -> Vec<u8> {
+        let length = u32::try_from(self.0.len() - HEADER_LEN).unwrap_or(u32::MAX);
+        if let Some(header) = self.0.first_chunk_mut::<HEADER_LEN>() {
+            *header = length.to_be_bytes();
         }
         self.0
     }
 }
 
-impl Question {
+impl SyscallRequest {
     /// The whole message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Start { id, arch } => {
-                Writer::new(kind::START).number(id.to_be_bytes()).number(arch.to_be_bytes()).whole()
+                Writer::new(kind::START).fixed(id.to_be_bytes()).fixed(arch.to_be_bytes()).finish()
             }
-            Self::Call(call) => call_bytes(call),
-            Self::Refused { arch, number, is_unanswered, count } => Writer::new(kind::REFUSED)
-                .number(arch.to_be_bytes())
-                .number(number.to_be_bytes())
-                .number([u8::from(*is_unanswered)])
-                .number(count.to_be_bytes())
-                .whole(),
+            Self::Call(call) => encode_call(call),
+            Self::Denied { arch, number, timed_out, count } => Writer::new(kind::DENIED)
+                .fixed(arch.to_be_bytes())
+                .fixed(number.to_be_bytes())
+                .fixed([u8::from(*timed_out)])
+                .fixed(count.to_be_bytes())
+                .finish(),
         }
     }
 }
 
-fn call_bytes(call: &Call) -> Vec<u8> {
+fn encode_call(call: &PendingCall) -> Vec<u8> {
     let writer = Writer::new(kind::CALL)
-        .number(call.id.to_be_bytes())
-        .number(call.thread.to_be_bytes())
-        .number(call.arch.to_be_bytes())
-        .number(call.number.to_be_bytes());
-    let writer = call.registers.iter().fold(writer, |writer, register| writer.number(register.to_be_bytes()));
-    match &call.start {
-        None => writer.number([0]).whole(),
-        Some(Start { files, arguments, loader }) => {
+        .fixed(call.id.to_be_bytes())
+        .fixed(call.thread.to_be_bytes())
+        .fixed(call.arch.to_be_bytes())
+        .fixed(call.number.to_be_bytes());
+    let writer = call.registers.iter().fold(writer, |writer, register| writer.fixed(register.to_be_bytes()));
+    match &call.exec {
+        None => writer.fixed([0]).finish(),
+        Some(ExecTarget { files, arguments, loader }) => {
             let writer = writer
-                .number([1])
-                .all(files, |writer, File { path, sha256 }| match sha256 {
-                    Some(digest) => writer.text(path).number([1]).number(*digest),
-                    None => writer.text(path).number([0]),
+                .fixed([1])
+                .list(files, |writer, ExecFile { path, sha256 }| match sha256 {
+                    Some(digest) => writer.text(path).fixed([1]).fixed(*digest),
+                    None => writer.text(path).fixed([0]),
                 })
-                .all(arguments, |writer, argument| writer.text(argument));
-            if loader.is_empty() { writer.whole() } else { writer.text(loader).whole() }
+                .list(arguments, |writer, argument| writer.text(argument));
+            if loader.is_empty() { writer.finish() } else { writer.text(loader).finish() }
         }
     }
 }
 
-impl Answer {
+impl SyscallResponse {
     /// The whole message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Plan { id, plan: Plan { filters, execute, hold_ms } } => Writer::new(kind::PLAN)
-                .number(id.to_be_bytes())
-                .all(filters, |writer, filter| writer.text(filter))
-                .all(execute, |writer, path| writer.text(path))
-                .number(hold_ms.to_be_bytes())
-                .whole(),
-            Self::NoPlan { id, why } => {
-                Writer::new(kind::NO_PLAN).number(id.to_be_bytes()).text(why.as_bytes()).whole()
+            Self::Plan { id, plan: LaunchPlan { filters, executable_paths, hold_ms } } => Writer::new(kind::PLAN)
+                .fixed(id.to_be_bytes())
+                .list(filters, |writer, filter| writer.text(filter))
+                .list(executable_paths, |writer, path| writer.text(path))
+                .fixed(hold_ms.to_be_bytes())
+                .finish(),
+            Self::NoPlan { id, reason } => {
+                Writer::new(kind::NO_PLAN).fixed(id.to_be_bytes()).text(reason.as_bytes()).finish()
             }
             Self::Verdict { id, errno } => {
-                Writer::new(kind::VERDICT).number(id.to_be_bytes()).number(errno.to_be_bytes()).whole()
+                Writer::new(kind::VERDICT).fixed(id.to_be_bytes()).fixed(errno.to_be_bytes()).finish()
             }
         }
     }

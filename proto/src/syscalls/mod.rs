@@ -15,30 +15,30 @@ mod encode;
 pub mod never;
 
 /// Length of the fixed part, in bytes.
-pub const HEAD_LEN: usize = 4;
+pub const HEADER_LEN: usize = 4;
 /// Longest message, in bytes.
-pub const MESSAGE_MAX: usize = 64 * 1024;
+pub const MAX_MESSAGE_LEN: usize = 64 * 1024;
 /// Longest text, in bytes: the kernel's longest path.
-pub const TEXT_MAX: usize = 4096;
+pub const MAX_TEXT_LEN: usize = 4096;
 /// Most arguments of a program that are told; of all of them no more than [`ARGUMENT_BYTES_MAX`].
-pub const ARGUMENTS_MAX: usize = 64;
+pub const MAX_ARGUMENTS: usize = 64;
 /// Most bytes of arguments that are told.
-pub const ARGUMENT_BYTES_MAX: usize = 8 * 1024;
+pub const MAX_ARGUMENT_BYTES: usize = 8 * 1024;
 /// Ends an argument that was shortened, or stands for omitted arguments.
 pub const TRUNCATED: &[u8] = b"...";
 /// Most files of one start: the program, and an interpreter for each `#!` line that the kernel follows.
-pub const FILES_MAX: usize = 6;
+pub const MAX_FILES: usize = 6;
 /// Longest filter, in instructions: the kernel's.
-pub const FILTER_MAX: usize = 4096;
+pub const MAX_FILTER_INSTRUCTIONS: usize = 4096;
 /// Most paths that a plan may name.
-pub const PATHS_MAX: usize = 256;
+pub const MAX_PATHS: usize = 256;
 /// What a node says first if it reads [`Start::loader`]: a verdict that nobody asked for, since ids of guests begin with 1. Older guests pass
 /// over it; older nodes do not say it.
-pub const READS_LOADERS: Answer = Answer::Verdict { id: 0, errno: 0 };
+pub const LOADER_SUPPORTED: SyscallResponse = SyscallResponse::Verdict { id: 0, errno: 0 };
 
 /// What a guest asks or tells.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
+pub enum SyscallRequest {
     /// A program of the app wants to start. [`Answer::Plan`] says under which filter.
     Start {
         /// The answer has the same.
@@ -47,15 +47,15 @@ pub enum Question {
         arch: u32,
     },
     /// A call waits in the kernel. [`Answer::Verdict`] says what becomes of it.
-    Call(Call),
+    Call(PendingCall),
     /// Calls that failed in the guest while the node was not responding.
-    Refused {
+    Denied {
         /// `AUDIT_ARCH_*`
         arch: u32,
         /// Number of the call.
         number: u32,
         /// Whether the node did not answer in time; otherwise the call is never allowed, or what it starts cannot be looked at.
-        is_unanswered: bool,
+        timed_out: bool,
         /// How often, since it was last told.
         count: u64,
     },
@@ -63,7 +63,7 @@ pub enum Question {
 
 /// A call that waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct PendingCall {
     /// The answer has the same.
     pub id: u64,
     /// The thread, as the guest's first namespace numbers it.
@@ -75,14 +75,14 @@ pub struct Call {
     /// Its registers.
     pub registers: [u64; 6],
     /// What it would start, for `execve` and `execveat`.
-    pub start: Option<Start>,
+    pub exec: Option<ExecTarget>,
 }
 
 /// What `execve` would start.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct Start {
+pub struct ExecTarget {
     /// The file that is named, then the interpreter of its `#!` line, and so on. Empty: no file could be found.
-    pub files: Vec<File>,
+    pub files: Vec<ExecFile>,
     /// The arguments of the call, as many as are told.
     pub arguments: Vec<Vec<u8>>,
     /// The dynamic loader that the kernel executes with the last file: its path in the app's root, without links. Empty: there is none, or
@@ -92,7 +92,7 @@ pub struct Start {
 
 /// A file as the guest has found and read it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct File {
+pub struct ExecFile {
     /// Its path in the app's root, without links. Empty: it has none, as a file in memory.
     pub path: Vec<u8>,
     /// SHA-256 of what is in it; `None`: it cannot be read.
@@ -101,20 +101,20 @@ pub struct File {
 
 /// What the node answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum SyscallResponse {
     /// How a program starts.
     Plan {
         /// That of the question.
         id: u64,
         /// What it runs under.
-        plan: Plan,
+        plan: LaunchPlan,
     },
     /// It must not start, and why, for people.
     NoPlan {
         /// That of the question.
         id: u64,
         /// Why.
-        why: String,
+        reason: String,
     },
     /// What becomes of a call.
     Verdict {
@@ -127,11 +127,11 @@ pub enum Answer {
 
 /// What a program runs under.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Plan {
+pub struct LaunchPlan {
     /// Filters to install one after the other, each a row of `struct sock_filter` in the byte order of the guest. The last one gets the listener.
     pub filters: Vec<Vec<u8>>,
     /// Files and folders in which programs may be executed; empty: no limit but the node's answers.
-    pub execute: Vec<Vec<u8>>,
+    pub executable_paths: Vec<Vec<u8>>,
     /// Milliseconds that its calls may wait beyond the guest's own deadline, because the node asks people.
     pub hold_ms: u32,
 }
@@ -139,14 +139,14 @@ pub struct Plan {
 /// A message is not what the layout allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a message about syscalls")]
-pub struct BadMessage;
+pub struct MalformedMessageError;
 
 /// How many bytes of message follow the fixed part.
 ///
 /// # Errors
 /// When there would be none or too many.
-pub fn parse_head(head: [u8; HEAD_LEN]) -> Result<usize, BadMessage> {
-    usize::try_from(u32::from_be_bytes(head)).ok().filter(|length| (1..=MESSAGE_MAX).contains(length)).ok_or(BadMessage)
+pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageError> {
+    usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| (1..=MAX_MESSAGE_LEN).contains(length)).ok_or(MalformedMessageError)
 }
 
 /// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument ends in
@@ -184,95 +184,95 @@ mod tests {
         assert_eq!(arguments, ["xxxxx...", "-c", "\u{e9}\u{e9}..."].map(str::as_bytes));
     }
 
-    fn call(start: Option<Start>) -> Question {
-        Question::Call(Call {
+    fn call(exec: Option<ExecTarget>) -> SyscallRequest {
+        SyscallRequest::Call(PendingCall {
             id: 7,
             thread: 12,
             arch: 0xc000_003e,
             number: 59,
             registers: [1, 2, 3, 4, 5, u64::MAX],
-            start,
+            exec,
         })
     }
 
     /// What is read from the whole message.
     fn body(message: &[u8]) -> &[u8] {
-        let (head, body) = message.split_first_chunk::<HEAD_LEN>().expect("a head");
-        assert_eq!(parse_head(*head), Ok(body.len()));
+        let (header, body) = message.split_first_chunk::<HEADER_LEN>().expect("a head");
+        assert_eq!(parse_header(*header), Ok(body.len()));
         body
     }
 
     #[test]
-    fn what_is_sent_can_be_read_also_bytes_that_are_no_text() {
-        let file = |path: &[u8], sha256| File { path: path.to_vec(), sha256 };
-        let start = Start {
+    fn round_trips_including_non_utf8() {
+        let file = |path: &[u8], sha256| ExecFile { path: path.to_vec(), sha256 };
+        let exec = ExecTarget {
             files: vec![file(b"/app/\xff", Some([9; 32])), file(b"", None)],
             arguments: vec![b"a b".to_vec(), vec![], vec![0xc3, 0x28]],
             loader: b"/lib/ld.so".to_vec(),
         };
-        for question in [
-            Question::Start { id: u64::MAX, arch: 1 },
+        for request in [
+            SyscallRequest::Start { id: u64::MAX, arch: 1 },
             call(None),
-            call(Some(start)),
-            call(Some(Start::default())),
-            Question::Refused { arch: 0xc000_003e, number: 425, is_unanswered: false, count: 3 },
-            Question::Refused { arch: 0xc000_00b7, number: 0, is_unanswered: true, count: u64::MAX },
+            call(Some(exec)),
+            call(Some(ExecTarget::default())),
+            SyscallRequest::Denied { arch: 0xc000_003e, number: 425, timed_out: false, count: 3 },
+            SyscallRequest::Denied { arch: 0xc000_00b7, number: 0, timed_out: true, count: u64::MAX },
         ] {
-            assert_eq!(Question::decode(body(&question.encode())), Ok(question));
+            assert_eq!(SyscallRequest::decode(body(&request.encode())), Ok(request));
         }
-        for answer in [
-            Answer::Plan {
+        for response in [
+            SyscallResponse::Plan {
                 id: 1,
-                plan: Plan { filters: vec![vec![1; 16], vec![2; 8]], execute: vec![b"/usr".to_vec()], hold_ms: 7 },
+                plan: LaunchPlan { filters: vec![vec![1; 16], vec![2; 8]], executable_paths: vec![b"/usr".to_vec()], hold_ms: 7 },
             },
-            Answer::NoPlan { id: 2, why: "no profile".to_owned() },
-            Answer::Verdict { id: 3, errno: 1 },
+            SyscallResponse::NoPlan { id: 2, reason: "no profile".to_owned() },
+            SyscallResponse::Verdict { id: 3, errno: 1 },
         ] {
-            assert_eq!(Answer::decode(body(&answer.encode())), Ok(answer));
+            assert_eq!(SyscallResponse::decode(body(&response.encode())), Ok(response));
         }
     }
 
     #[test]
-    fn what_is_too_long_or_too_much_is_refused() {
-        assert_eq!(parse_head([0, 0, 0, 0]), Err(BadMessage));
-        assert_eq!(parse_head([0, 1, 0, 1]), Err(BadMessage));
-        let many = |files: usize, arguments: usize, length: usize| {
-            let file = File { path: b"/x".to_vec(), sha256: None };
+    fn rejects_messages_over_limits() {
+        assert_eq!(parse_header([0, 0, 0, 0]), Err(MalformedMessageError));
+        assert_eq!(parse_header([0, 1, 0, 1]), Err(MalformedMessageError));
+        let decode_exec = |files: usize, arguments: usize, length: usize| {
+            let file = ExecFile { path: b"/x".to_vec(), sha256: None };
             let arguments = vec![vec![b'x'; length]; arguments];
-            let start = Start { files: vec![file; files], arguments, loader: Vec::new() };
-            Question::decode(body(&call(Some(start)).encode()))
+            let exec = ExecTarget { files: vec![file; files], arguments, loader: Vec::new() };
+            SyscallRequest::decode(body(&call(Some(exec)).encode()))
         };
-        assert!(many(FILES_MAX, ARGUMENTS_MAX, ARGUMENT_BYTES_MAX / ARGUMENTS_MAX).is_ok());
-        assert!(many(FILES_MAX + 1, 0, 0).is_err() && many(0, ARGUMENTS_MAX + 1, 0).is_err());
-        assert!(many(0, 2, ARGUMENT_BYTES_MAX / 2 + 1).is_err());
-        let plan = |length| Answer::Plan { id: 1, plan: Plan { filters: vec![vec![0; length]], ..Plan::default() } };
-        assert!(Answer::decode(body(&plan(12).encode())).is_err(), "half an instruction");
-        assert!(Answer::decode(body(&plan(0).encode())).is_err(), "a filter without any");
+        assert!(decode_exec(MAX_FILES, MAX_ARGUMENTS, MAX_ARGUMENT_BYTES / MAX_ARGUMENTS).is_ok());
+        assert!(decode_exec(MAX_FILES + 1, 0, 0).is_err() && decode_exec(0, MAX_ARGUMENTS + 1, 0).is_err());
+        assert!(decode_exec(0, 2, MAX_ARGUMENT_BYTES / 2 + 1).is_err());
+        let plan = |length| SyscallResponse::Plan { id: 1, plan: LaunchPlan { filters: vec![vec![0; length]], ..LaunchPlan::default() } };
+        assert!(SyscallResponse::decode(body(&plan(12).encode())).is_err(), "half an instruction");
+        assert!(SyscallResponse::decode(body(&plan(0).encode())).is_err(), "a filter without any");
     }
 
     #[test]
-    fn without_a_loader_a_start_is_what_older_nodes_read_and_write() {
-        let told = |loader: &[u8]| {
-            let start = Start { loader: loader.to_vec(), ..Start::default() };
-            body(&call(Some(start)).encode()).to_vec()
+    fn omits_empty_loader_for_older_nodes() {
+        let encode_with_loader = |loader: &[u8]| {
+            let exec = ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() };
+            body(&call(Some(exec)).encode()).to_vec()
         };
-        let (older, newer) = (told(b""), told(b"/ld"));
+        let (older, newer) = (encode_with_loader(b""), encode_with_loader(b"/ld"));
         // A start, no file, no argument.
         assert!(older.ends_with(&[0xff, 1, 0, 0, 0, 0]), "{older:?}");
         assert_eq!(newer, [&older[..], &[0, 3], b"/ld"].concat());
-        assert!(Question::decode(&[&older[..], &[0, 0]].concat()).is_err(), "none is not told as an empty one");
+        assert!(SyscallRequest::decode(&[&older[..], &[0, 0]].concat()).is_err(), "none is not told as an empty one");
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_message_that_is_written_the_same_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            if let Ok(question) = Question::decode(&bytes) {
-                let written = question.encode();
-                prop_assert_eq!(body(&written), bytes.as_slice());
+        fn round_trips_any_decoded_input(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(request) = SyscallRequest::decode(&bytes) {
+                let encoded = request.encode();
+                prop_assert_eq!(body(&encoded), bytes.as_slice());
             }
-            if let Ok(answer) = Answer::decode(&bytes) {
-                let written = answer.encode();
-                prop_assert_eq!(body(&written), bytes.as_slice());
+            if let Ok(response) = SyscallResponse::decode(&bytes) {
+                let encoded = response.encode();
+                prop_assert_eq!(body(&encoded), bytes.as_slice());
             }
         }
     }

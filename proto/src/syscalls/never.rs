@@ -9,22 +9,22 @@ pub const AARCH64: u32 = 0xc000_00b7;
 pub const X32: u32 = 0x4000_0000;
 
 /// EPERM
-pub const REFUSED: u16 = 1;
+pub const EPERM: u16 = 1;
 /// ENOSYS
-pub const ABSENT: u16 = 38;
+pub const ENOSYS: u16 = 38;
 /// In the place of a number: this architecture has no such call.
 const NONE: u32 = u32::MAX;
 
 /// A call by name, and its number on each architecture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Named {
+pub struct NamedSyscall {
     /// The kernel's name for it.
     pub name: &'static str,
     x86_64: u32,
     aarch64: u32,
 }
 
-impl Named {
+impl NamedSyscall {
     /// Its number; `None`: this architecture has no such call.
     #[must_use]
     pub fn number(&self, arch: u32) -> Option<u32> {
@@ -37,12 +37,12 @@ impl Named {
     }
 }
 
-const fn call(name: &'static str, x86_64: u32, aarch64: u32) -> Named {
-    Named { name, x86_64, aarch64 }
+const fn call(name: &'static str, x86_64: u32, aarch64: u32) -> NamedSyscall {
+    NamedSyscall { name, x86_64, aarch64 }
 }
 
 /// Calls that are refused whatever their registers have.
-pub const NEVER: [Named; 41] = [
+pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
     // Another tree of files: paths would mean something else than what was approved.
     call("mount", 165, 40),
     call("umount2", 166, 39),
@@ -95,18 +95,18 @@ pub const NEVER: [Named; 41] = [
 
 /// A call that is refused in the cases that its registers tell. The filter lets none of them go on, whoever is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Guard {
+pub struct SyscallGuard {
     /// Which call.
-    pub call: Named,
+    pub call: NamedSyscall,
     /// In which cases.
-    pub when: When,
+    pub condition: ArgumentCondition,
     /// What it fails with.
     pub errno: u16,
 }
 
 /// Looks at the lower 32 bits only, as the kernel does for these registers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum When {
+pub enum ArgumentCondition {
     /// Whatever they have.
     Always,
     /// One of these bits is set.
@@ -126,19 +126,19 @@ pub enum When {
 }
 
 /// All of them.
-pub const GUARDS: [Guard; 4] = [
+pub const GUARDS: [SyscallGuard; 4] = [
     // SECCOMP_FILTER_FLAG_NEW_LISTENER: once the shim is gone, an app could answer its own calls.
-    Guard { call: call("seccomp", 317, 277), when: When::AnyBit { register: 1, mask: 1 << 3 }, errno: REFUSED },
+    SyscallGuard { call: call("seccomp", 317, 277), condition: ArgumentCondition::AnyBit { register: 1, mask: 1 << 3 }, errno: EPERM },
     // AF_VSOCK: the way to the node is the relay's.
-    Guard { call: call("socket", 41, 198), when: When::Equal { register: 0, value: 40 }, errno: REFUSED },
+    SyscallGuard { call: call("socket", 41, 198), condition: ArgumentCondition::Equal { register: 0, value: 40 }, errno: EPERM },
     // CLONE_NEWNS, _NEWCGROUP, _NEWUTS, _NEWIPC, _NEWUSER, _NEWPID, _NEWNET.
-    Guard { call: call("clone", 56, 220), when: When::AnyBit { register: 0, mask: 0x7e02_0000 }, errno: REFUSED },
+    SyscallGuard { call: call("clone", 56, 220), condition: ArgumentCondition::AnyBit { register: 0, mask: 0x7e02_0000 }, errno: EPERM },
     // Its flags are in memory, where no filter can read them. Every C library then takes `clone`.
-    Guard { call: call("clone3", 435, 435), when: When::Always, errno: ABSENT },
+    SyscallGuard { call: call("clone3", 435, 435), condition: ArgumentCondition::Always, errno: ENOSYS },
 ];
 
-impl When {
-    fn holds(self, registers: &[u64; 6]) -> bool {
+impl ArgumentCondition {
+    fn matches(self, registers: &[u64; 6]) -> bool {
         let low = |register: u8| registers.get(usize::from(register)).map_or(0, |value| value & u64::from(u32::MAX));
         match self {
             Self::Always => true,
@@ -150,8 +150,8 @@ impl When {
 
 /// The error that a call fails with whatever a profile says; `None`: a profile decides.
 #[must_use]
-pub fn refusal(arch: u32, number: u32, registers: &[u64; 6]) -> Option<u16> {
-    let is_it = |call: &Named| call.number(arch) == Some(number);
-    let guard = GUARDS.iter().find(|guard| is_it(&guard.call) && guard.when.holds(registers));
-    guard.map(|guard| guard.errno).or_else(|| NEVER.iter().any(is_it).then_some(REFUSED))
+pub fn denial_errno(arch: u32, number: u32, registers: &[u64; 6]) -> Option<u16> {
+    let is_match = |call: &NamedSyscall| call.number(arch) == Some(number);
+    let guard = GUARDS.iter().find(|guard| is_match(&guard.call) && guard.condition.matches(registers));
+    guard.map(|guard| guard.errno).or_else(|| ALWAYS_DENIED.iter().any(is_match).then_some(EPERM))
 }

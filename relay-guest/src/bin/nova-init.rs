@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_relay::init::source::Source;
+use nova_relay::init::source::ConfigSource;
 use nova_relay::init::{self, privileges};
 use rustix::thread::CapabilitySet;
 
 /// Exit code when the guest could not be prepared (EX_CONFIG of sysexits.h).
-const CANNOT_PREPARE: u8 = 78;
+const EXIT_SETUP_FAILED: u8 = 78;
 /// Exit code when a program could not be started, as shells use it.
-const CANNOT_START: u8 = 127;
+const EXIT_EXEC_FAILED: u8 = 127;
 
 /// Prepares a guest (addresses, hosts file, proxy variables), then runs the relay and the app without privileges.
 #[derive(Debug, Parser)]
@@ -22,7 +22,7 @@ struct Cli {
     /// The guest's configuration, a file that only root can read. `-` reads standard input; `vsock:15079` waits until the host pushes one
     /// to that port, `unix:PATH` until somebody does at that socket.
     #[arg(long, value_name = "FILE", default_value = "/nova/guest.json")]
-    config: Source,
+    config: ConfigSource,
 }
 
 #[derive(Debug, Subcommand)]
@@ -51,16 +51,16 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     match cli.command {
         Some(Action::Exec { uid, group, inspection, environment, command }) => {
-            let kept = if inspection { privileges::INSPECTION } else { CapabilitySet::empty() };
-            let Err(error) = privileges::exec(uid, &group, kept, environment, &command);
+            let retained_caps = if inspection { privileges::INSPECTION_CAPS } else { CapabilitySet::empty() };
+            let Err(error) = privileges::exec(uid, &group, retained_caps, environment, &command);
             eprintln!("nova-init: {error}");
-            ExitCode::from(CANNOT_START)
+            ExitCode::from(EXIT_EXEC_FAILED)
         }
         None => match init::run(&cli.config) {
             Ok(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
             Err(error) => {
                 eprintln!("nova-init: {error}");
-                ExitCode::from(CANNOT_PREPARE)
+                ExitCode::from(EXIT_SETUP_FAILED)
             }
         },
     }

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 
 use clap::Parser;
-use nova_relay::handover::{self, Handed};
+use nova_relay::handover::{self, RelayFds};
 use nova_relay::log;
 use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::{self, Relay};
@@ -30,14 +30,14 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
-    relay::hide()?;
+    relay::harden_process()?;
     let (text, descriptors) = handover::receive(std::io::stdin().as_fd())?;
     let config = RelayConfig::read(text.as_slice())?;
-    let handed = Handed::of(&config, descriptors)?;
+    let inherited = RelayFds::from_fds(&config, descriptors)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
-        let relay = Relay::start(config, handed)?;
+        let relay = Relay::start(config, inherited)?;
         std::io::stdout().write_all(b"ready\n")?;
         tokio::select! {
             () = relay.serve() => Err("a part of the relay ended by itself".into()),

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_relay::shim::config::ForwardConfig;
-use nova_relay::shim::exec::{self, Options};
+use nova_relay::shim::exec::{self, ExecOptions};
 use nova_relay::shim::forward::Forwarder;
-use nova_relay::shim::socket::NAME;
+use nova_relay::shim::socket::DEFAULT_SOCKET;
 use nova_relay::{log, relay};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,7 +26,7 @@ enum Action {
     /// Becomes a program, under the filter that the node gives for it.
     Exec {
         /// Name of the forwarder's abstract socket.
-        #[arg(long, default_value = NAME)]
+        #[arg(long, default_value = DEFAULT_SOCKET)]
         socket: String,
         /// The forwarder's user: `relay_uid` of the guest, where nova-init runs the forwarder.
         #[arg(long, default_value_t = 0)]
@@ -42,7 +42,7 @@ enum Action {
 fn main() -> ExitCode {
     match Cli::parse().command {
         Action::Exec { socket, forwarder_uid, command } => {
-            let Err(error) = exec::exec(&Options { socket, forwarder_uid }, &command);
+            let Err(error) = exec::exec(&ExecOptions { socket, forwarder_uid }, &command);
             eprintln!("nova-shim: {error}");
             ExitCode::from(error.exit_code())
         }
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
 }
 
 fn forward() -> Result<(), Box<dyn std::error::Error>> {
-    relay::hide()?;
+    relay::harden_process()?;
     if !cfg!(target_feature = "crt-static") {
         tracing::warn!(
             "this nova-shim loads libraries: whoever sets the environment of `nova-shim exec`, or the libraries of its container, runs code \
@@ -69,10 +69,10 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
     }
     let config = ForwardConfig::read(std::io::stdin())?;
     // Each program that starts is open here for a moment.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ended: Result<(), Box<dyn std::error::Error>> = runtime.block_on(async {
+    let result: Result<(), Box<dyn std::error::Error>> = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let forwarder = Forwarder::start(config)?;
         std::io::stdout().write_all(b"ready\n")?;
@@ -81,5 +81,5 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
     });
     // An app may hold up a thread.
     runtime.shutdown_background();
-    ended
+    result
 }

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 use super::config::GuestConfig;
 use super::surroundings::environment;
-use super::trust::Trust;
-use crate::handover::Handed;
+use super::trust::TrustFiles;
+use crate::handover::RelayFds;
 use crate::shim::config::ForwardConfig;
 
 /// Exit code of a process that a signal ended, as shells count.
@@ -36,21 +36,21 @@ pub const FORWARDER: &str = "the forwarder of syscalls";
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The process could not be made.
-    #[error("cannot start {what}: {source}")]
+    #[error("cannot start {name}: {source}")]
     Spawn {
         /// Which.
-        what: &'static str,
+        name: &'static str,
         /// Why.
         source: io::Error,
     },
     /// It ended or said nothing.
     #[error(
-        "{what} was not ready within {limit} s: its own message, if any, stands above; a slow machine needs a longer \
+        "{name} was not ready within {limit} s: its own message, if any, stands above; a slow machine needs a longer \
          ready_timeout_s", limit = .limit.as_secs()
     )]
     NotReady {
         /// Which.
-        what: &'static str,
+        name: &'static str,
         /// How long it had.
         limit: Duration,
     },
@@ -77,18 +77,18 @@ impl Children {
     ///
     /// # Errors
     /// When it does not start or is not ready in time.
-    pub async fn start_relay(&mut self, config: &GuestConfig, handed: Handed) -> Result<Pid, StartError> {
-        let spawn_error = |source| StartError::Spawn { what: RELAY, source };
+    pub async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
+        let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
-        let groups = groups(config, config.relay_uid);
-        let mut command = unprivileged(config.relay_uid, &groups, &[config.relay.as_os_str()]).map_err(spawn_error)?;
-        let (ours, its) = UnixStream::pair().map_err(spawn_error)?;
-        command.env_clear().stdin(OwnedFd::from(its)).stdout(Stdio::piped());
+        let groups = group_options(config, config.relay_uid);
+        let mut command = unprivileged_command(config.relay_uid, &groups, &[config.relay.as_os_str()]).map_err(spawn_error)?;
+        let (init_end, relay_end) = UnixStream::pair().map_err(spawn_error)?;
+        command.env_clear().stdin(OwnedFd::from(relay_end)).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
         // It holds the relay's end, which must have no other holder: a relay that ends is an error here, not a wait.
         drop(command);
-        handed.send(ours, &text).map_err(spawn_error)?;
+        handover.send(init_end, &text).map_err(spawn_error)?;
         wait_until_ready(RELAY, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
     }
 
@@ -97,16 +97,16 @@ impl Children {
     /// # Errors
     /// When it does not start or is not ready in time.
     pub async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<Pid, StartError> {
-        let spawn_error = |source| StartError::Spawn { what: FORWARDER, source };
-        let usual = ForwardConfig::new(config.boot_token, config.link.clone());
-        let text = serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, ..usual });
+        let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
+        let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
+        let text = serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, ..defaults });
         let text = text.map_err(|error| spawn_error(error.into()))?;
         let forward = [config.shim.as_os_str(), OsStr::new("forward")];
-        let mut command = unprivileged(config.relay_uid, &["--inspection"], &forward).map_err(spawn_error)?;
+        let mut command = unprivileged_command(config.relay_uid, &["--inspection"], &forward).map_err(spawn_error)?;
         command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
-        tell(&mut child, &text).map_err(spawn_error)?;
+        write_stdin(&mut child, &text).map_err(spawn_error)?;
         wait_until_ready(FORWARDER, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
     }
 
@@ -114,27 +114,27 @@ impl Children {
     ///
     /// # Errors
     /// When it does not start.
-    pub fn start_app(&mut self, config: &GuestConfig, trust: Option<&Trust>) -> Result<Pid, StartError> {
-        let spawn_error = |source| StartError::Spawn { what: "the app", source };
-        let variables = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
-        let mut options = groups(config, config.app_uid);
+    pub fn start_app(&mut self, config: &GuestConfig, trust: Option<&TrustFiles>) -> Result<Pid, StartError> {
+        let spawn_error = |source| StartError::Spawn { name: "the app", source };
+        let env_json = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
+        let mut options = group_options(config, config.app_uid);
         // Told, not given: with LD_PRELOAD among them, code of the app's choice would run in `nova-init exec`, which begins as root.
         options.push("--environment".to_owned());
-        let mut command = unprivileged(config.app_uid, &options, &app_command(config)).map_err(spawn_error)?;
+        let mut command = unprivileged_command(config.app_uid, &options, &app_command(config)).map_err(spawn_error)?;
         let mut child = command.env_clear().stdin(Stdio::piped()).spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
-        tell(&mut child, &variables).map_err(spawn_error)?;
+        write_stdin(&mut child, &env_json).map_err(spawn_error)?;
         Ok(pid)
     }
 
     /// Waits until one of the watched processes ends; returns its exit code.
-    pub async fn any_end(&mut self) -> (Pid, i32) {
+    pub async fn wait_any(&mut self) -> (Pid, i32) {
         loop {
             self.reap();
-            let ended = self.watched.iter().find_map(|(pid, code)| code.map(|code| (*pid, code)));
-            if let Some(ended) = ended {
-                self.watched.remove(&ended.0);
-                return ended;
+            let exited = self.watched.iter().find_map(|(pid, code)| code.map(|code| (*pid, code)));
+            if let Some(exited) = exited {
+                self.watched.remove(&exited.0);
+                return exited;
             }
             self.signals.recv().await;
         }
@@ -147,26 +147,26 @@ impl Children {
         if killpg(pid, Signal::SIGTERM).is_err() {
             let _ = kill(pid, Signal::SIGTERM);
         }
-        let Ok(code) = timeout(grace, self.end_of(pid)).await else { return self.end(pid).await };
+        let Ok(code) = timeout(grace, self.wait_for(pid)).await else { return self.kill(pid).await };
         // Whatever else is in the group has no supervisor any more.
         let _ = killpg(pid, Signal::SIGKILL);
         Some(code)
     }
 
     /// Ends a process and its group at once.
-    pub async fn end(&mut self, pid: Pid) -> Option<i32> {
+    pub async fn kill(&mut self, pid: Pid) -> Option<i32> {
         self.watched.get(&pid)?;
         // It may have gone into another group.
         let _ = kill(pid, Signal::SIGKILL);
         let _ = killpg(pid, Signal::SIGKILL);
-        Some(self.end_of(pid).await)
+        Some(self.wait_for(pid).await)
     }
 
     /// Ends everything that descends from this process. Only for a process guest: a microVM powers off instead.
-    pub async fn end_orphans(&mut self) {
+    pub async fn kill_orphans(&mut self) {
         loop {
             self.reap();
-            let children = own_children();
+            let children = child_pids();
             if children.is_empty() {
                 return;
             }
@@ -177,7 +177,7 @@ impl Children {
         }
     }
 
-    async fn end_of(&mut self, pid: Pid) -> i32 {
+    async fn wait_for(&mut self, pid: Pid) -> i32 {
         loop {
             self.reap();
             if let Some(Some(code)) = self.watched.get(&pid) {
@@ -211,17 +211,17 @@ impl Children {
 }
 
 /// Writes all of it to a child's standard input, and ends that.
-fn tell(child: &mut Child, text: &[u8]) -> io::Result<()> {
+fn write_stdin(child: &mut Child, text: &[u8]) -> io::Result<()> {
     child.stdin.take().map_or(Ok(()), |mut input| input.write_all(text))
 }
 
-async fn wait_until_ready(what: &'static str, stdout: Option<ChildStdout>, limit: Duration) -> Result<(), StartError> {
-    let stdout = stdout.ok_or(StartError::NotReady { what, limit })?;
+async fn wait_until_ready(name: &'static str, stdout: Option<ChildStdout>, limit: Duration) -> Result<(), StartError> {
+    let stdout = stdout.ok_or(StartError::NotReady { name, limit })?;
     let ready = pipe::Receiver::from_owned_fd(OwnedFd::from(stdout));
-    let mut ready = ready.map_err(|source| StartError::Spawn { what, source })?;
+    let mut ready = ready.map_err(|source| StartError::Spawn { name, source })?;
     match timeout(limit, ready.read_u8()).await {
         Ok(Ok(_)) => Ok(()),
-        _ => Err(StartError::NotReady { what, limit }),
+        _ => Err(StartError::NotReady { name, limit }),
     }
 }
 
@@ -238,13 +238,13 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
 }
 
 /// Options that let a user whose own group is `own` to the app's sockets.
-fn groups(config: &GuestConfig, own: Option<u32>) -> Vec<String> {
-    let group = config.socket_group().filter(|group| own.is_some_and(|own| own != *group));
+fn group_options(config: &GuestConfig, primary_gid: Option<u32>) -> Vec<String> {
+    let group = config.socket_group().filter(|group| primary_gid.is_some_and(|primary_gid| primary_gid != *group));
     group.map(|group| format!("--group={group}")).into_iter().collect()
 }
 
 /// This program again, as `exec`, in a process group of its own.
-fn unprivileged<O: AsRef<OsStr>, S: AsRef<OsStr>>(
+fn unprivileged_command<O: AsRef<OsStr>, S: AsRef<OsStr>>(
     uid: Option<u32>,
     options: &[O],
     command: &[S],
@@ -259,7 +259,7 @@ fn unprivileged<O: AsRef<OsStr>, S: AsRef<OsStr>>(
     Ok(exec)
 }
 
-fn own_children() -> Vec<Pid> {
+fn child_pids() -> Vec<Pid> {
     let id = std::process::id();
     let text = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect()

@@ -47,22 +47,22 @@ use self::children::{Children, FORWARDER, RELAY, StartError};
 use self::config::{GuestConfig, GuestConfigError};
 use self::mounts::MachineError;
 use self::net::NetError;
-use self::push::Inbox;
+use self::push::ConfigListener;
 use self::sockets::SocketError;
-use self::source::{Place, Source};
-use self::stop::StopOrders;
-use crate::handover::Handed;
+use self::source::{PushAddress, ConfigSource};
+use self::stop::ShutdownRequests;
+use crate::handover::RelayFds;
 
 /// Exit code when relay or forwarder ended first (EX_SOFTWARE of sysexits.h).
-const SERVICE_ENDED: i32 = 70;
+const EXIT_SERVICE_DIED: i32 = 70;
 /// Exit code of a service that was told to stop.
-const STOPPED: i32 = 0;
+const EXIT_STOPPED: i32 = 0;
 /// For the app to end after SIGTERM.
-const APP_GRACE: Duration = Duration::from_secs(10);
+const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where a machine says whether files that are only in memory can be executed. 2: none can, whatever a program asks for.
-const MEMORY_PROGRAMS: &str = "/proc/sys/vm/memfd_noexec";
+const MEMFD_NOEXEC_PATH: &str = "/proc/sys/vm/memfd_noexec";
 /// For relay and forwarder; they have nothing to finish once the app is gone.
-const SERVICE_GRACE: Duration = Duration::from_secs(2);
+const SERVICE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the guest does not run.
 #[derive(Debug, thiserror::Error)]
@@ -72,11 +72,11 @@ pub enum InitError {
     Config(#[from] GuestConfigError),
     /// Nobody can push one.
     #[error(
-        "cannot wait for a configuration on {place}: {source}; a guest needs vsock in its kernel, and one nova-init"
+        "cannot wait for a configuration on {address}: {source}; a guest needs vsock in its kernel, and one nova-init"
     )]
-    Inbox {
+    Listen {
         /// Where.
-        place: Place,
+        address: PushAddress,
         /// Why.
         source: io::Error,
     },
@@ -112,29 +112,29 @@ pub enum InitError {
 ///
 /// # Errors
 /// When the guest cannot be prepared; what was started is stopped first.
-pub fn run(source: &Source) -> Result<i32, InitError> {
-    let mut taken = None;
-    let ended = match source {
-        Source::File(path) => GuestConfig::load(path)
+pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
+    let mut active_config = None;
+    let result = match source {
+        ConfigSource::File(path) => GuestConfig::load(path)
             .map_err(InitError::from)
-            .and_then(|config| block_on(run_guest(taken.insert(config), oneshot::channel().0))),
-        Source::Pushed(place) => block_on(run_pushed(place, &mut taken)),
+            .and_then(|config| block_on(run_guest(active_config.insert(config), oneshot::channel().0))),
+        ConfigSource::Pushed(address) => block_on(run_pushed(address, &mut active_config)),
     };
     // A machine's first process must not just end: the kernel would panic over the message.
-    let ends_machine = taken.map_or(std::process::id() == 1, |config| ends_machine(&config, &ended));
-    if ends_machine {
-        match &ended {
+    let power_off = active_config.map_or(std::process::id() == 1, |config| should_power_off(&config, &result));
+    if power_off {
+        match &result {
             Ok(code) => eprintln!("nova-init: the guest ended with code {code}"),
             Err(error) => eprintln!("nova-init: {error}"),
         }
         mounts::power_off()?;
     }
-    ended
+    result
 }
 
 /// That of a first process always ends with it. That of a service does, unless somebody has stopped the service.
-fn ends_machine(config: &GuestConfig, ended: &Result<i32, InitError>) -> bool {
-    config.is_guest_init || config.powers_off() && !matches!(ended, Ok(STOPPED))
+fn should_power_off(config: &GuestConfig, result: &Result<i32, InitError>) -> bool {
+    config.is_guest_init || config.powers_off() && !matches!(result, Ok(EXIT_STOPPED))
 }
 
 fn block_on(guest: impl Future<Output = Result<i32, InitError>>) -> Result<i32, InitError> {
@@ -142,15 +142,15 @@ fn block_on(guest: impl Future<Output = Result<i32, InitError>>) -> Result<i32, 
 }
 
 /// Waits for the configuration, and tells whoever pushed it how the guest fares. `taken` is the one that it runs by.
-async fn run_pushed(place: &Place, taken: &mut Option<GuestConfig>) -> Result<i32, InitError> {
-    let inbox = Inbox::open(place).map_err(|source| InitError::Inbox { place: place.clone(), source })?;
-    eprintln!("nova-init: waits for its configuration on {place}");
-    let (config, pusher) = inbox.first().await;
-    let (ready, is_ready) = oneshot::channel();
-    let guest = Box::pin(run_guest(taken.insert(config), ready));
+async fn run_pushed(address: &PushAddress, active_config: &mut Option<GuestConfig>) -> Result<i32, InitError> {
+    let listener = ConfigListener::bind(address).map_err(|source| InitError::Listen { address: address.clone(), source })?;
+    eprintln!("nova-init: waits for its configuration on {address}");
+    let (config, client) = listener.first_valid().await;
+    let (ready, ready_rx) = oneshot::channel();
+    let guest = Box::pin(run_guest(active_config.insert(config), ready));
     tokio::select! {
-        ended = pusher.follow(guest, is_ready) => ended,
-        never = inbox.turn_away() => match never {},
+        result = client.run_and_report(guest, ready_rx) => result,
+        never = listener.reject_further() => match never {},
     }
 }
 
@@ -166,14 +166,14 @@ async fn run_guest(config: &GuestConfig, ready: oneshot::Sender<()>) -> Result<i
     if let Some(path) = &config.hosts_file {
         surroundings::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
     }
-    let handed = Handed { sockets: sockets::make(config)?, tun: ping_device(config).await? };
+    let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: ping_device(config).await? };
     let mut children = Children::new()?;
-    let mut stop = StopOrders::new()?;
-    let ended = supervise(config, handed, &mut children, &mut stop, ready).await;
+    let mut stop = ShutdownRequests::new()?;
+    let result = supervise(config, relay_fds, &mut children, &mut stop, ready).await;
     if !config.is_guest_init {
-        children.end_orphans().await;
+        children.kill_orphans().await;
     }
-    ended
+    result
 }
 
 async fn ping_device(config: &GuestConfig) -> Result<Option<OwnedFd>, NetError> {
@@ -187,46 +187,46 @@ async fn ping_device(config: &GuestConfig) -> Result<Option<OwnedFd>, NetError> 
 
 async fn supervise(
     config: &GuestConfig,
-    handed: Handed,
+    relay_fds: RelayFds,
     children: &mut Children,
-    stop: &mut StopOrders,
+    stop: &mut ShutdownRequests,
     ready: oneshot::Sender<()>,
 ) -> Result<i32, InitError> {
-    let relay = children.start_relay(config, handed).await?;
+    let relay = children.start_relay(config, relay_fds).await?;
     if config.is_guest_init {
         eprintln!("{RELAY_READY}");
     }
     let forwarder = if config.syscalls { Some(start_forwarder(config, children).await?) } else { None };
-    let (trust, keeper) = trust::prepare(config).await.map_err(InitError::Trust)?;
+    let (trust, refresher) = trust::prepare(config).await.map_err(InitError::Trust)?;
     let app = if config.is_service() {
         None
     } else {
-        stop.open_door(config)?;
+        stop.listen(config)?;
         Some(children.start_app(config, trust.as_ref())?)
     };
     // Who started us with a file waits for nothing.
     let _ = ready.send(());
     let code = tokio::select! {
-        never = kept(keeper) => match never {},
-        (pid, code) = children.any_end() => {
-            let what = if pid == relay { RELAY } else { FORWARDER };
+        never = refresh_trust(refresher) => match never {},
+        (pid, code) = children.wait_any() => {
+            let service = if pid == relay { RELAY } else { FORWARDER };
             match app {
                 Some(app) if pid == app => code,
-                Some(app) => service_ended(children, what, app, code).await,
+                Some(app) => handle_service_exit(children, service, app, code).await,
                 None => {
-                    report_end(what, code);
+                    report_exit(service, code);
                     // Containers still run, and one could take the relay's place: what is left is not asked to end, but killed.
-                    return Ok(SERVICE_ENDED);
+                    return Ok(EXIT_SERVICE_DIED);
                 }
             }
         }
         () = stop.recv() => match app {
-            Some(app) => children.stop(app, APP_GRACE).await.unwrap_or(SERVICE_ENDED),
-            None => STOPPED,
+            Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED),
+            None => EXIT_STOPPED,
         },
     };
     for service in [Some(relay), forwarder].into_iter().flatten() {
-        children.stop(service, SERVICE_GRACE).await;
+        children.stop(service, SERVICE_STOP_TIMEOUT).await;
     }
     Ok(code)
 }
@@ -235,7 +235,7 @@ async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Resul
     // Landlock, the limit that holds when a call's memory changes after it was decided, does not see such files. Other guests share
     // this setting with their machine.
     if config.is_guest_init
-        && let Err(error) = forbid_memory_programs(Path::new(MEMORY_PROGRAMS))
+        && let Err(error) = disable_memfd_exec(Path::new(MEMFD_NOEXEC_PATH))
     {
         eprintln!(
             "nova-init: cannot forbid programs that are only in memory: {error}; only the node's answers keep them out, the \
@@ -246,27 +246,27 @@ async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Resul
 }
 
 /// Never makes the setting: a kernel that lacks it says so then, and not that something is not permitted.
-fn forbid_memory_programs(setting: &Path) -> io::Result<()> {
-    OpenOptions::new().write(true).open(setting)?.write_all(b"2")
+fn disable_memfd_exec(sysctl: &Path) -> io::Result<()> {
+    OpenOptions::new().write(true).open(sysctl)?.write_all(b"2")
 }
 
 /// Keeps what the app trusts up to date; never ends.
-async fn kept(keeper: Option<trust::Keeper>) -> Infallible {
-    match keeper {
-        Some(keeper) => keeper.keep().await,
+async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
+    match refresher {
+        Some(refresher) => refresher.run().await,
         None => std::future::pending().await,
     }
 }
 
-async fn service_ended(children: &mut Children, what: &str, app: Pid, code: i32) -> i32 {
-    report_end(what, code);
+async fn handle_service_exit(children: &mut Children, name: &str, app: Pid, code: i32) -> i32 {
+    report_exit(name, code);
     // Not asked: it could take the relay's place meanwhile, where the supervisor says the boot token.
-    children.end(app).await;
-    SERVICE_ENDED
+    children.kill(app).await;
+    EXIT_SERVICE_DIED
 }
 
-fn report_end(what: &str, code: i32) {
-    eprintln!("nova-init: {what} ended with code {code}: the guest ends too, start a new one");
+fn report_exit(name: &str, code: i32) {
+    eprintln!("nova-init: {name} ended with code {code}: the guest ends too, start a new one");
 }
 
 #[cfg(test)]
@@ -274,13 +274,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_in_memory_are_forbidden_where_the_kernel_can_and_it_is_told_where_not() {
+    fn disables_memfd_exec_if_supported() {
         let dir = tempfile::tempdir().expect("a folder");
-        let setting = dir.path().join("memfd_noexec");
-        let missing = forbid_memory_programs(&setting).expect_err("before Linux 6.3");
-        assert!(missing.kind() == io::ErrorKind::NotFound && !setting.exists(), "{missing}");
-        std::fs::write(&setting, "0").expect("written");
-        forbid_memory_programs(&setting).expect("done");
-        assert_eq!(std::fs::read(&setting).expect("read"), b"2");
+        let sysctl = dir.path().join("memfd_noexec");
+        let missing = disable_memfd_exec(&sysctl).expect_err("before Linux 6.3");
+        assert!(missing.kind() == io::ErrorKind::NotFound && !sysctl.exists(), "{missing}");
+        std::fs::write(&sysctl, "0").expect("written");
+        disable_memfd_exec(&sysctl).expect("done");
+        assert_eq!(std::fs::read(&sysctl).expect("read"), b"2");
     }
 }

@@ -13,16 +13,16 @@ use nix::sys::reboot::{RebootMode, reboot};
 use nix::unistd::sethostname;
 
 use super::config::GuestConfig;
-use super::furnish::{Folders, furnish};
+use super::furnish::{ImageDirs, prepare_container_env};
 
 /// What could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// A file system.
-    #[error("cannot mount {at}: {source}")]
+    #[error("cannot mount {target}: {source}")]
     Mount {
         /// Where.
-        at: &'static str,
+        target: &'static str,
         /// Why.
         source: io::Error,
     },
@@ -55,20 +55,20 @@ pub enum MachineError {
 /// # Errors
 /// Names the first thing that failed.
 pub fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
-    let of_image = Folders::below(Path::new(RUN), config);
+    let image_dirs = ImageDirs::scan(Path::new(RUN), config);
     for mount in MOUNTS {
-        mount.make().map_err(|source| MachineError::Mount { at: mount.at, source })?;
+        mount.apply().map_err(|source| MachineError::Mount { target: mount.target, source })?;
     }
-    if let Err(error) = of_image.make().and_then(|()| furnish(config)) {
+    if let Err(error) = image_dirs.recreate().and_then(|()| prepare_container_env(config)) {
         // Many apps need none of it.
         eprintln!("nova-init: the app lacks something that it would have in a container: {error}");
     }
     for path in &config.modules {
-        load(path).map_err(|source| MachineError::Module { path: path.clone(), source })?;
+        load_module(path).map_err(|source| MachineError::Module { path: path.clone(), source })?;
     }
     if config.has_sockets() {
         let path = &config.socket_dir;
-        make_socket_dir(path, config.socket_group())
+        mount_socket_dir(path, config.socket_group())
             .map_err(|source| MachineError::SocketDir { path: path.clone(), source })?;
     }
     sethostname(&config.workload).map_err(|error| MachineError::HostName(error.into()))
@@ -84,8 +84,8 @@ pub fn power_off() -> io::Result<Infallible> {
 }
 
 struct Mount {
-    kind: &'static str,
-    at: &'static str,
+    fs_type: &'static str,
+    target: &'static str,
     flags: MsFlags,
     options: &'static str,
 }
@@ -99,9 +99,9 @@ const fn flags(list: &[MsFlags]) -> MsFlags {
     MsFlags::from_bits_retain(bits)
 }
 
-const CLOSED: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV, MsFlags::MS_NOEXEC]);
+const RESTRICTED: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV, MsFlags::MS_NOEXEC]);
 /// MS_NOSYMFOLLOW, which Linux has since 5.10.
-const NO_LINKS: MsFlags = MsFlags::from_bits_retain(256);
+const NO_SYMLINKS: MsFlags = MsFlags::from_bits_retain(256);
 const NO_DEVICES: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV]);
 
 /// Where programs have their sockets and process ids.
@@ -109,19 +109,19 @@ const RUN: &str = "/run";
 
 /// `hidepid` keeps the relay out of the app's sight.
 const MOUNTS: &[Mount] = &[
-    Mount { kind: "proc", at: "/proc", flags: CLOSED, options: "hidepid=2" },
-    Mount { kind: "sysfs", at: "/sys", flags: CLOSED, options: "" },
-    Mount { kind: "devtmpfs", at: "/dev", flags: MsFlags::MS_NOSUID, options: "mode=0755" },
-    Mount { kind: "devpts", at: "/dev/pts", flags: CLOSED, options: "mode=0620,ptmxmode=0666" },
-    Mount { kind: "tmpfs", at: "/dev/shm", flags: CLOSED, options: "mode=1777" },
-    Mount { kind: "tmpfs", at: "/tmp", flags: NO_DEVICES, options: "mode=1777" },
-    Mount { kind: "tmpfs", at: RUN, flags: NO_DEVICES, options: "mode=0755" },
+    Mount { fs_type: "proc", target: "/proc", flags: RESTRICTED, options: "hidepid=2" },
+    Mount { fs_type: "sysfs", target: "/sys", flags: RESTRICTED, options: "" },
+    Mount { fs_type: "devtmpfs", target: "/dev", flags: MsFlags::MS_NOSUID, options: "mode=0755" },
+    Mount { fs_type: "devpts", target: "/dev/pts", flags: RESTRICTED, options: "mode=0620,ptmxmode=0666" },
+    Mount { fs_type: "tmpfs", target: "/dev/shm", flags: RESTRICTED, options: "mode=1777" },
+    Mount { fs_type: "tmpfs", target: "/tmp", flags: NO_DEVICES, options: "mode=1777" },
+    Mount { fs_type: "tmpfs", target: RUN, flags: NO_DEVICES, options: "mode=0755" },
 ];
 
 impl Mount {
-    fn make(&self) -> io::Result<()> {
-        fs::create_dir_all(self.at)?;
-        match mount(Some(self.kind), self.at, Some(self.kind), self.flags, Some(self.options)) {
+    fn apply(&self) -> io::Result<()> {
+        fs::create_dir_all(self.target)?;
+        match mount(Some(self.fs_type), self.target, Some(self.fs_type), self.flags, Some(self.options)) {
             // The kernel or an earlier stage mounted it already.
             Ok(()) | Err(Errno::EBUSY) => Ok(()),
             Err(error) => Err(error.into()),
@@ -129,7 +129,7 @@ impl Mount {
     }
 }
 
-fn load(path: &Path) -> io::Result<()> {
+fn load_module(path: &Path) -> io::Result<()> {
     const NO_PARAMETERS: &CStr = c"";
     match finit_module(File::open(path)?, NO_PARAMETERS, ModuleInitFlags::empty()) {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),
@@ -139,8 +139,8 @@ fn load(path: &Path) -> io::Result<()> {
 
 /// The app makes its sockets here. They have the folder's group, which the relay is in: mode 0660 lets it in. A link that the app puts there
 /// leads the relay nowhere, and what else it puts there fills no memory.
-fn make_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
+fn mount_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", group.unwrap_or(0));
-    Ok(mount(Some("tmpfs"), path, Some("tmpfs"), CLOSED | NO_LINKS, Some(options.as_str()))?)
+    Ok(mount(Some("tmpfs"), path, Some("tmpfs"), RESTRICTED | NO_SYMLINKS, Some(options.as_str()))?)
 }

@@ -18,7 +18,7 @@ use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
 
-use super::net::{NetError, kernel, write};
+use super::net::{NetError, netlink_error, write_sysctl};
 use crate::relay::ping::DEVICE;
 use crate::sys;
 
@@ -36,37 +36,37 @@ const SOURCE_PROBE_PORT: u16 = 1025;
 ///
 /// # Errors
 /// When the kernel has no tun devices or refuses.
-pub async fn prepare(from: Ipv4Addr, relay_uid: Option<u32>, group: u32) -> Result<OwnedFd, NetError> {
-    let tun = make_device(relay_uid).map_err(NetError::Tun)?;
+pub async fn prepare(source_ip: Ipv4Addr, relay_uid: Option<u32>, group: u32) -> Result<OwnedFd, NetError> {
+    let tun = create_tun(relay_uid).map_err(NetError::Tun)?;
     let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
     let connection = tokio::spawn(connection);
-    let done = route(&handle, from).await;
+    let result = add_routes(&handle, source_ip).await;
     connection.abort();
-    done?;
-    write(PING_GROUPS, &format!("{group} {group}"))?;
+    result?;
+    write_sysctl(PING_GROUPS, &format!("{group} {group}"))?;
     Ok(tun)
 }
 
-fn make_device(owner: Option<u32>) -> io::Result<OwnedFd> {
+fn create_tun(owner: Option<u32>) -> io::Result<OwnedFd> {
     let file = OwnedFd::from(fs::OpenOptions::new().read(true).write(true).open(TUN)?);
-    sys::make_tun(&file, DEVICE, owner)?;
+    sys::attach_tun(&file, DEVICE, owner)?;
     Ok(file)
 }
 
-async fn route(handle: &Handle, from: Ipv4Addr) -> Result<(), NetError> {
+async fn add_routes(handle: &Handle, source_ip: Ipv4Addr) -> Result<(), NetError> {
     let index = nix::net::if_::if_nametoindex(DEVICE).map_err(|error| NetError::Tun(error.into()))?;
     let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.map_err(kernel("bring tun0 up"))?;
-    let default = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(TABLE).pref_source(from);
+    handle.link().set(up).execute().await.map_err(netlink_error("bring tun0 up"))?;
+    let default = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(TABLE).pref_source(source_ip);
     let default = default.scope(rtnetlink::packet_route::route::RouteScope::Link).build();
-    handle.route().add(default).execute().await.map_err(kernel("add the route of pings"))?;
+    handle.route().add(default).execute().await.map_err(netlink_error("add the route of pings"))?;
     let icmp = vec![RuleAttribute::IpProtocol(IpProtocol::Icmp)];
     let range = RulePortRange { start: SOURCE_PROBE_PORT, end: SOURCE_PROBE_PORT };
     let probe = vec![RuleAttribute::IpProtocol(IpProtocol::Udp), RuleAttribute::DestinationPortRange(range)];
     for selector in [icmp, probe] {
         let mut rule = handle.rule().add().v4().table_id(TABLE).priority(PRIORITY).action(RuleAction::ToTable);
         rule.message_mut().attributes.extend(selector);
-        rule.execute().await.map_err(kernel("add the rule of pings; the guest's kernel must be 4.17 or later"))?;
+        rule.execute().await.map_err(netlink_error("add the rule of pings; the guest's kernel must be 4.17 or later"))?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use rustix::thread::{
 };
 
 /// To look at the app's calls: its memory, and every file that it may name.
-pub const INSPECTION: CapabilitySet = CapabilitySet::SYS_PTRACE.union(CapabilitySet::DAC_READ_SEARCH);
+pub const INSPECTION_CAPS: CapabilitySet = CapabilitySet::SYS_PTRACE.union(CapabilitySet::DAC_READ_SEARCH);
 
 /// Why the program does not run.
 #[derive(Debug, thiserror::Error)]
@@ -28,10 +28,10 @@ pub enum ExecError {
     )]
     Environment(#[source] serde_json::Error),
     /// A privilege could not be dropped; the program was not started.
-    #[error("cannot {what}: {source}; the program was not started")]
+    #[error("cannot {operation}: {source}; the program was not started")]
     Drop {
         /// Which.
-        what: &'static str,
+        operation: &'static str,
         /// Why.
         source: io::Error,
     },
@@ -53,44 +53,44 @@ pub enum ExecError {
 pub fn exec(
     uid: Option<u32>,
     groups: &[u32],
-    kept: CapabilitySet,
+    retained: CapabilitySet,
     reads_environment: bool,
     command: &[OsString],
 ) -> Result<Infallible, ExecError> {
     // First: who writes it waits for us.
     let variables: Option<BTreeMap<String, String>> =
         reads_environment.then(|| serde_json::from_reader(io::stdin())).transpose().map_err(ExecError::Environment)?;
-    if kept == INSPECTION {
+    if retained == INSPECTION_CAPS {
         // The forwarder has no right to this later. It warns where it has not got it.
-        let _ = crate::sys::run_first();
+        let _ = crate::sys::set_realtime_priority();
     }
-    drop_all(uid, groups, kept)?;
+    drop_privileges(uid, groups, retained)?;
     let (program, arguments) = command
         .split_first()
         .ok_or_else(|| ExecError::Start { program: OsString::new(), source: io::ErrorKind::InvalidInput.into() })?;
-    let mut start = Command::new(program);
-    start.args(arguments);
+    let mut process = Command::new(program);
+    process.args(arguments);
     if let Some(variables) = variables {
-        start.env_clear().envs(variables).stdin(Stdio::null());
+        process.env_clear().envs(variables).stdin(Stdio::null());
     }
-    Err(ExecError::Start { program: program.clone(), source: start.exec() })
+    Err(ExecError::Start { program: program.clone(), source: process.exec() })
 }
 
-fn drop_all(uid: Option<u32>, groups: &[u32], kept: CapabilitySet) -> Result<(), ExecError> {
+fn drop_privileges(uid: Option<u32>, groups: &[u32], retained: CapabilitySet) -> Result<(), ExecError> {
     // First, while CAP_SETPCAP is still there.
-    drop_bounding_set(kept).map_err(drop_error("empty the capability bounding set"))?;
+    drop_bounding_set(retained).map_err(drop_error("empty the capability bounding set"))?;
     if let Some(id) = uid {
         // Otherwise they all go with the user.
-        set_keep_capabilities(!kept.is_empty()).map_err(drop_error("keep capabilities"))?;
+        set_keep_capabilities(!retained.is_empty()).map_err(drop_error("keep capabilities"))?;
         let groups: Vec<Gid> = groups.iter().copied().map(Gid::from_raw).collect();
         setgroups(&groups).map_err(drop_error("leave all other groups"))?;
         setgid(Gid::from_raw(id)).map_err(drop_error("change the group"))?;
         setuid(Uid::from_raw(id)).map_err(drop_error("change the user"))?;
     }
     clear_ambient_capability_set().map_err(drop_error("clear the ambient capabilities"))?;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
+    let sets = CapabilitySets { effective: retained, permitted: retained, inheritable: retained };
     set_capabilities(None, sets).map_err(drop_error("drop the capabilities"))?;
-    for capability in kept.iter() {
+    for capability in retained.iter() {
         configure_capability_in_ambient_set(capability, true).map_err(drop_error("hand a capability on"))?;
     }
     prctl::set_no_new_privs().map_err(drop_error("set no_new_privs"))?;
@@ -99,11 +99,11 @@ fn drop_all(uid: Option<u32>, groups: &[u32], kept: CapabilitySet) -> Result<(),
 }
 
 /// Drops every capability that the kernel knows but `kept`, also those younger than this program.
-fn drop_bounding_set(kept: CapabilitySet) -> io::Result<()> {
-    let held = capabilities(None)?;
+fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
+    let current = capabilities(None)?;
     for bit in 0..u64::BITS {
         let capability = CapabilitySet::from_bits_retain(1 << bit);
-        if kept.contains(capability) {
+        if retained.contains(capability) {
             continue;
         }
         match remove_capability_from_bounding_set(capability) {
@@ -111,13 +111,13 @@ fn drop_bounding_set(kept: CapabilitySet) -> io::Result<()> {
             // The kernel knows no more.
             Err(rustix::io::Errno::INVAL) if bit > 0 => break,
             // Nothing is held, and with no_new_privs nothing can be gained.
-            Err(rustix::io::Errno::PERM) if held.permitted.is_empty() => break,
+            Err(rustix::io::Errno::PERM) if current.permitted.is_empty() => break,
             Err(error) => return Err(error.into()),
         }
     }
     Ok(())
 }
 
-fn drop_error<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> ExecError {
-    move |source| ExecError::Drop { what, source: source.into() }
+fn drop_error<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) -> ExecError {
+    move |source| ExecError::Drop { operation, source: source.into() }
 }

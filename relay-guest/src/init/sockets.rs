@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use nix::sys::socket::{Backlog, listen};
 
 use super::config::{GuestConfig, are_nested};
-use super::folders::make_readable;
+use super::folders::create_world_readable;
 use crate::relay::link::BACKLOG;
 
 /// Everybody may enter and look, nobody but root may change it.
-const FOLDER_MODE: u32 = 0o755;
+const DIR_MODE: u32 = 0o755;
 /// Everybody in the guest may connect: what the app may reach is decided elsewhere.
 const SOCKET_MODE: u32 = 0o666;
 
@@ -32,24 +32,24 @@ pub struct SocketError {
 ///
 /// # Errors
 /// Names the first that cannot be made.
-pub fn make(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> {
-    let Some(folder) = &config.egress_dir else { return Ok(Vec::new()) };
-    let failed = |path: &Path| {
+pub fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, SocketError> {
+    let Some(dir) = &config.egress_dir else { return Ok(Vec::new()) };
+    let socket_error = |path: &Path| {
         let path = path.to_owned();
         move |source| SocketError { path, source }
     };
-    make_readable(folder)
-        .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(FOLDER_MODE)))
-        .map_err(failed(folder))?;
+    create_world_readable(dir)
+        .and_then(|()| fs::set_permissions(dir, Permissions::from_mode(DIR_MODE)))
+        .map_err(socket_error(dir))?;
     // Links may lead the two where the configuration does not say.
-    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    if are_nested(&real(folder), &real(&config.socket_dir)) {
-        let why = "a link leads it into socket_dir or round it, which the app owns";
-        return Err(failed(folder)(io::Error::other(why)));
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    if are_nested(&resolve(dir), &resolve(&config.socket_dir)) {
+        let message = "a link leads it into socket_dir or round it, which the app owns";
+        return Err(socket_error(dir)(io::Error::other(message)));
     }
     let bind = |name: &str| {
-        let path = folder.join(name);
-        bind(&path).map_err(failed(&path))
+        let path = dir.join(name);
+        bind(&path).map_err(socket_error(&path))
     };
     config.egress_sockets().iter().map(|socket| bind(&socket.name)).collect()
 }
@@ -72,16 +72,16 @@ mod tests {
     use crate::init::config::tests::sample;
 
     #[test]
-    fn a_link_that_leads_into_the_apps_folder_is_refused() {
+    fn rejects_symlink_into_socket_dir() {
         let dir = tempfile::tempdir().expect("a folder");
         let (app, link) = (dir.path().join("app"), dir.path().join("link"));
         fs::create_dir(&app).expect("a folder");
         std::os::unix::fs::symlink(&app, &link).expect("a link");
         let config = GuestConfig { socket_dir: app, egress_dir: Some(link.join("egress")), ..sample() };
         assert_eq!(config.validate(), Ok(()), "by their names they are apart");
-        let refused = make(&config).expect_err("refused").to_string();
-        assert!(refused.contains("socket_dir"), "{refused}");
-        let apart = GuestConfig { egress_dir: Some(dir.path().join("egress")), ..config };
-        assert_eq!(make(&apart).expect("made").len(), apart.egress_sockets().len());
+        let error = bind_all(&config).expect_err("refused").to_string();
+        assert!(error.contains("socket_dir"), "{error}");
+        let disjoint = GuestConfig { egress_dir: Some(dir.path().join("egress")), ..config };
+        assert_eq!(bind_all(&disjoint).expect("made").len(), disjoint.egress_sockets().len());
     }
 }

@@ -6,16 +6,16 @@ use std::str::FromStr;
 
 /// What `--config` says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Source {
+pub enum ConfigSource {
     /// A file; `-` is standard input.
     File(PathBuf),
     /// Somebody pushes it.
-    Pushed(Place),
+    Pushed(PushAddress),
 }
 
 /// Where a configuration can be pushed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum PushAddress {
     /// A port of AF_VSOCK, for the host alone.
     Vsock(u32),
     /// A Unix socket, in a process guest.
@@ -25,23 +25,23 @@ pub enum Place {
 /// No port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("after vsock: comes a port, as in vsock:15079")]
-pub struct BadPort;
+pub struct InvalidPortError;
 
-impl FromStr for Source {
-    type Err = BadPort;
+impl FromStr for ConfigSource {
+    type Err = InvalidPortError;
 
-    fn from_str(text: &str) -> Result<Self, BadPort> {
+    fn from_str(text: &str) -> Result<Self, InvalidPortError> {
         if let Some(port) = text.strip_prefix("vsock:") {
-            return port.parse().map(|port| Self::Pushed(Place::Vsock(port))).map_err(|_| BadPort);
+            return port.parse().map(|port| Self::Pushed(PushAddress::Vsock(port))).map_err(|_| InvalidPortError);
         }
         Ok(match text.strip_prefix("unix:") {
-            Some(path) => Self::Pushed(Place::Unix(path.into())),
+            Some(path) => Self::Pushed(PushAddress::Unix(path.into())),
             None => Self::File(text.into()),
         })
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for PushAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Vsock(port) => write!(f, "vsock:{port}"),
@@ -55,17 +55,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_is_a_file_unless_it_says_otherwise() {
+    fn parses_config_source() {
         for (text, source) in [
-            ("/nova/guest.json", Source::File("/nova/guest.json".into())),
-            ("-", Source::File("-".into())),
-            ("vsock:15079", Source::Pushed(Place::Vsock(15079))),
-            ("unix:/run/nova/push", Source::Pushed(Place::Unix("/run/nova/push".into()))),
+            ("/nova/guest.json", ConfigSource::File("/nova/guest.json".into())),
+            ("-", ConfigSource::File("-".into())),
+            ("vsock:15079", ConfigSource::Pushed(PushAddress::Vsock(15079))),
+            ("unix:/run/nova/push", ConfigSource::Pushed(PushAddress::Unix("/run/nova/push".into()))),
         ] {
             assert_eq!(text.parse(), Ok(source), "{text}");
         }
         for bad in ["vsock:", "vsock:x", "vsock:4294967296", "vsock:2:15079"] {
-            assert_eq!(bad.parse::<Source>(), Err(BadPort), "{bad}");
+            assert_eq!(bad.parse::<ConfigSource>(), Err(InvalidPortError), "{bad}");
         }
     }
 }

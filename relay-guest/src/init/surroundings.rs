@@ -9,22 +9,22 @@ use std::{fs, io};
 use nix::unistd::geteuid;
 
 use super::config::GuestConfig;
-use super::folders::make_readable;
-use super::trust::Trust;
+use super::folders::create_world_readable;
+use super::trust::TrustFiles;
 
 /// Search path of the app, unless the configuration gives another.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Names the egress socket that is the proxy; the others are beside it.
-const EGRESS_SOCKET: &str = "NOVA_EGRESS_SOCKET";
+const EGRESS_SOCKET_VAR: &str = "NOVA_EGRESS_SOCKET";
 /// Options that every JVM reads.
-const JAVA: &str = "JAVA_TOOL_OPTIONS";
+const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
 /// Who is who in the image.
-const USERS: &str = "/etc/passwd";
+const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Text of the hosts file. There is no resolver in the guest, so names that are not here belong to the proxy.
 #[must_use]
-pub fn hosts(config: &GuestConfig) -> String {
+pub fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
         // Writing to a string cannot fail.
@@ -39,21 +39,21 @@ pub fn hosts(config: &GuestConfig) -> String {
 /// When the file cannot be written.
 pub fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
     if let Some(parent) = path.parent() {
-        make_readable(parent)?;
+        create_world_readable(parent)?;
     }
-    fs::write(path, hosts(config))?;
+    fs::write(path, render_hosts(config))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
 /// The app's whole environment: ours, then the configuration's. Nothing is inherited.
 #[must_use]
-pub fn environment(config: &GuestConfig, trust: Option<&Trust>) -> BTreeMap<String, String> {
+pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
     // Clients that do not read ranges read the address before it.
-    let past_the_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
-    let ours = [
+    let no_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
+    let defaults = [
         ("PATH", PATH.to_owned()),
-        ("HOME", home(&fs::read(USERS).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw()))),
+        ("HOME", home_dir(&fs::read(PASSWD_PATH).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw()))),
         ("HTTP_PROXY", http.clone()),
         ("http_proxy", http.clone()),
         ("HTTPS_PROXY", http.clone()),
@@ -70,36 +70,36 @@ pub fn environment(config: &GuestConfig, trust: Option<&Trust>) -> BTreeMap<Stri
         // Node.js (22.21 and later) and Perl's LWP read the standard ones only when asked to.
         ("NODE_USE_ENV_PROXY", "1".to_owned()),
         ("PERL_LWP_ENV_PROXY", "1".to_owned()),
-        ("NO_PROXY", past_the_proxy.clone()),
-        ("no_proxy", past_the_proxy),
+        ("NO_PROXY", no_proxy.clone()),
+        ("no_proxy", no_proxy),
         ("NOVA_WORKLOAD_IP", config.workload_ip.to_string()),
     ];
-    let ours = ours.into_iter().map(|(name, value)| (name.to_owned(), value));
-    let socket = config.proxy_socket().map(|path| (EGRESS_SOCKET.to_owned(), path.display().to_string()));
-    let mut all: BTreeMap<_, _> = ours.chain(socket).chain(config.env.clone()).collect();
+    let defaults = defaults.into_iter().map(|(name, value)| (name.to_owned(), value));
+    let socket = config.proxy_socket().map(|path| (EGRESS_SOCKET_VAR.to_owned(), path.display().to_string()));
+    let mut variables: BTreeMap<_, _> = defaults.chain(socket).chain(config.env.clone()).collect();
     if let Some(trust) = trust {
-        trust.add_to(&mut all);
+        trust.add_to(&mut variables);
     }
     // The JVM uses the last value of a property, so the configured options win.
-    let java = [Some(java_proxy_options(config)), trust.map(Trust::java_options), config.env.get(JAVA).cloned()];
-    all.insert(JAVA.to_owned(), java.into_iter().flatten().collect::<Vec<_>>().join(" "));
-    all
+    let java = [Some(java_proxy_options(config)), trust.map(TrustFiles::java_options), config.env.get(JAVA_OPTIONS_VAR).cloned()];
+    variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.into_iter().flatten().collect::<Vec<_>>().join(" "));
+    variables
 }
 
 /// Returns the system properties that select the proxy: the JVM ignores the usual variables.
 fn java_proxy_options(config: &GuestConfig) -> String {
-    let (port, own) = (config.proxy_port, config.workload_ip);
+    let (port, workload_ip) = (config.proxy_port, config.workload_ip);
     format!(
         "-Dhttp.proxyHost=127.0.0.1 -Dhttp.proxyPort={port} -Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort={port} \
-         -Dhttp.nonProxyHosts=localhost|127.*|0.0.0.0|{own} -Daether.connector.http.useSystemProperties=true"
+         -Dhttp.nonProxyHosts=localhost|127.*|0.0.0.0|{workload_ip} -Daether.connector.http.useSystemProperties=true"
     )
 }
 
 /// The home of a user, or `/`, as container runtimes say it.
-fn home(users: &[u8], uid: u32) -> String {
-    let (users, uid) = (String::from_utf8_lossy(users), uid.to_string());
+fn home_dir(passwd: &[u8], uid: u32) -> String {
+    let (passwd, uid) = (String::from_utf8_lossy(passwd), uid.to_string());
     // Name, password, uid, gid, comment, home, shell.
-    let mut rows = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
+    let mut rows = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
     let row = rows.find(|row| row.get(2) == Some(&uid.as_str()));
     row.and_then(|row| row.get(5).copied()).filter(|home| !home.is_empty()).unwrap_or("/").to_owned()
 }
@@ -110,8 +110,8 @@ mod tests {
     use crate::init::config::tests::sample;
 
     #[test]
-    fn the_app_finds_its_names_and_its_proxy() {
-        assert_eq!(hosts(&sample()), "127.0.0.1 localhost\n10.64.3.11 x\n127.0.1.1 db.t.nova\n");
+    fn sets_hosts_and_proxy_variables() {
+        assert_eq!(render_hosts(&sample()), "127.0.0.1 localhost\n10.64.3.11 x\n127.0.1.1 db.t.nova\n");
         let environment = environment(&sample(), None);
         for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "WS_PROXY", "WSS_PROXY"] {
             assert_eq!(environment[name], "http://127.0.0.1:3128");
@@ -126,23 +126,23 @@ mod tests {
 
     #[test]
     fn configured_java_options_come_last() {
-        let config = GuestConfig { env: [(JAVA.to_owned(), "-Xmx1g".to_owned())].into(), ..sample() };
-        let options = &environment(&config, None)[JAVA];
+        let config = GuestConfig { env: [(JAVA_OPTIONS_VAR.to_owned(), "-Xmx1g".to_owned())].into(), ..sample() };
+        let options = &environment(&config, None)[JAVA_OPTIONS_VAR];
         assert!(options.contains("-Dhttps.proxyPort=3128 ") && options.ends_with(" -Xmx1g"), "{options}");
     }
 
     #[test]
-    fn the_app_has_the_home_of_its_user() {
-        let users = b"root:x:0:0:root:/root:/bin/sh\nb\xfccher:x:999:999::/var/lib/b:/bin/sh\nnobody:x:7:7:::\n";
+    fn sets_home_from_passwd() {
+        let passwd = b"root:x:0:0:root:/root:/bin/sh\nb\xfccher:x:999:999::/var/lib/b:/bin/sh\nnobody:x:7:7:::\n";
         for (uid, expected) in [(0, "/root"), (999, "/var/lib/b"), (7, "/"), (64002, "/")] {
-            assert_eq!(home(users, uid), expected, "{uid}");
+            assert_eq!(home_dir(passwd, uid), expected, "{uid}");
         }
         let config = GuestConfig { env: [("HOME".to_owned(), "/own".to_owned())].into(), ..sample() };
         assert_eq!(environment(&config, None)["HOME"], "/own");
     }
 
     #[test]
-    fn the_app_is_told_where_its_egress_socket_is() {
+    fn sets_egress_socket_variable() {
         let config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
         assert_eq!(environment(&config, None)["NOVA_EGRESS_SOCKET"], "/run/nova/egress/egress.sock");
     }

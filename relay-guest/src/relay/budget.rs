@@ -10,7 +10,7 @@ const RESERVED: usize = 64;
 
 /// The bound.
 #[derive(Debug, Clone)]
-pub struct Budget {
+pub struct ConnectionBudget {
     total: Arc<Semaphore>,
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
@@ -19,12 +19,12 @@ pub struct Budget {
 /// One connection's place; dropping it frees the place.
 #[derive(Debug)]
 #[must_use]
-pub struct Place {
+pub struct ConnectionPermit {
     _total: Option<OwnedSemaphorePermit>,
     _direction: Option<OwnedSemaphorePermit>,
 }
 
-impl Budget {
+impl ConnectionBudget {
     /// Room for `max` connections.
     #[must_use]
     pub fn new(max: usize) -> Self {
@@ -37,20 +37,20 @@ impl Budget {
     }
 
     /// Waits for a place for a connection of the app to the host.
-    pub async fn outbound(&self) -> Place {
-        self.place(&self.outbound).await
+    pub async fn outbound(&self) -> ConnectionPermit {
+        self.acquire(&self.outbound).await
     }
 
     /// Waits for a place for a connection of the host to the app.
-    pub async fn inbound(&self) -> Place {
-        self.place(&self.inbound).await
+    pub async fn inbound(&self) -> ConnectionPermit {
+        self.acquire(&self.inbound).await
     }
 
-    async fn place(&self, direction: &Arc<Semaphore>) -> Place {
+    async fn acquire(&self, direction: &Arc<Semaphore>) -> ConnectionPermit {
         // Nobody closes them, so there is always a permit, sooner or later.
         let direction = Arc::clone(direction).acquire_owned().await.ok();
         let total = Arc::clone(&self.total).acquire_owned().await.ok();
-        Place { _total: total, _direction: direction }
+        ConnectionPermit { _total: total, _direction: direction }
     }
 }
 
@@ -62,28 +62,28 @@ mod tests {
     use super::*;
 
     /// A place that is free now.
-    fn now(place: impl Future<Output = Place>) -> Option<Place> {
-        match pin!(place).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(place) => Some(place),
+    fn try_now(permit: impl Future<Output = ConnectionPermit>) -> Option<ConnectionPermit> {
+        match pin!(permit).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(permit) => Some(permit),
             Poll::Pending => None,
         }
     }
 
     #[test]
-    fn neither_direction_can_take_it_all() {
-        let budget = Budget::new(900);
-        let outbound: Vec<Place> = std::iter::from_fn(|| now(budget.outbound())).collect();
+    fn reserves_share_for_each_direction() {
+        let budget = ConnectionBudget::new(900);
+        let outbound: Vec<ConnectionPermit> = std::iter::from_fn(|| try_now(budget.outbound())).collect();
         assert_eq!(outbound.len(), 836);
-        let inbound: Vec<Place> = std::iter::from_fn(|| now(budget.inbound())).collect();
+        let inbound: Vec<ConnectionPermit> = std::iter::from_fn(|| try_now(budget.inbound())).collect();
         assert_eq!(inbound.len(), 64);
         drop(outbound);
-        assert!(now(budget.outbound()).is_some());
+        assert!(try_now(budget.outbound()).is_some());
     }
 
     #[test]
-    fn one_connection_is_enough_for_one_place() {
-        let budget = Budget::new(1);
-        let place = now(budget.inbound());
-        assert!(place.is_some() && now(budget.outbound()).is_none());
+    fn allows_limit_of_one() {
+        let budget = ConnectionBudget::new(1);
+        let permit = try_now(budget.inbound());
+        assert!(permit.is_some() && try_now(budget.outbound()).is_none());
     }
 }

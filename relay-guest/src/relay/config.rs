@@ -10,11 +10,11 @@ use nova_proto::link::MIN_GUEST_PORT;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{
-    ConfigError, Dependency, EgressSocket, Ingress, Link, Mistakes, is_host_name, is_socket_name, token_hex,
+    ConfigError, Dependency, EgressSocket, IngressTarget, HostLink, Diagnostics, is_host_name, is_socket_name, token_hex,
 };
 
 /// Longest configuration that is read, in bytes.
-const LONGEST: u64 = 1 << 20;
+const MAX_CONFIG_SIZE: u64 = 1 << 20;
 
 /// Source address of inbound connections as the app sees them: the IPv4 dummy address (RFC 7600). Apps grant privileges
 /// to loopback, to their own address and to private ranges, and this is none of them.
@@ -28,7 +28,7 @@ pub struct RelayConfig {
     #[serde(with = "token_hex")]
     pub boot_token: BootToken,
     /// The way to the host.
-    pub link: Link,
+    pub link: HostLink,
     /// Where the supervisor's instances listen, slot A first.
     pub host_ports: Vec<u32>,
     /// Where the relay listens for the supervisor.
@@ -39,7 +39,7 @@ pub struct RelayConfig {
     pub proxy_port: u16,
     /// What the supervisor may reach.
     #[serde(default)]
-    pub ingress: Vec<Ingress>,
+    pub ingress: Vec<IngressTarget>,
     /// Folder of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
@@ -91,7 +91,7 @@ impl RelayConfig {
     /// When the text is not a valid configuration.
     pub fn read(source: impl Read) -> Result<Self, ReadError> {
         let mut text = Vec::new();
-        source.take(LONGEST).read_to_end(&mut text)?;
+        source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
         let config: Self = serde_json::from_slice(&text)?;
         config.validate()?;
         Ok(config)
@@ -102,69 +102,69 @@ impl RelayConfig {
     /// # Errors
     /// Lists all mistakes.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let mut mistakes = Mistakes::default();
-        mistakes
-            .unless(!self.host_ports.is_empty(), || "host_ports is empty: give the supervisor's port, 15001".into());
-        mistakes.unless(self.guest_port >= MIN_GUEST_PORT, || {
+        let mut diagnostics = Diagnostics::default();
+        diagnostics
+            .require(!self.host_ports.is_empty(), || "host_ports is empty: give the supervisor's port, 15001".into());
+        diagnostics.require(self.guest_port >= MIN_GUEST_PORT, || {
             format!(
                 "guest_port {} is below {MIN_GUEST_PORT}: the supervisor does not dial it, use 15080",
                 self.guest_port
             )
         });
-        mistakes.unless(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
-        mistakes.unless((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
+        diagnostics.require(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
+        diagnostics.require((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
         for ingress in &self.ingress {
-            self.check_ingress(ingress, &mut mistakes);
+            self.check_ingress(ingress, &mut diagnostics);
         }
         for (index, dependency) in self.dependencies.iter().enumerate() {
-            check_dependency(dependency, &mut mistakes);
-            let twice = self.dependencies[..index].iter().any(|other| other.listen_on() == dependency.listen_on());
-            mistakes.unless(!twice, || {
+            check_dependency(dependency, &mut diagnostics);
+            let is_duplicate = self.dependencies[..index].iter().any(|other| other.listen_addr() == dependency.listen_addr());
+            diagnostics.require(!is_duplicate, || {
                 format!(
                     "dependency {} shares {} with another: give it its own guest_ip",
                     dependency.host,
-                    dependency.listen_on()
+                    dependency.listen_addr()
                 )
             });
         }
-        mistakes.finish()
+        diagnostics.finish()
     }
 
-    fn check_ingress(&self, ingress: &Ingress, mistakes: &mut Mistakes) {
+    fn check_ingress(&self, ingress: &IngressTarget, diagnostics: &mut Diagnostics) {
         match ingress {
-            Ingress::Tcp(port) => {
-                mistakes.unless(*port != 0, || "ingress has tcp port 0".into());
-                mistakes
-                    .unless(*port != self.proxy_port, || format!("ingress port {port} is the relay's own proxy_port"));
+            IngressTarget::Tcp(port) => {
+                diagnostics.require(*port != 0, || "ingress has tcp port 0".into());
+                diagnostics
+                    .require(*port != self.proxy_port, || format!("ingress port {port} is the relay's own proxy_port"));
             }
-            Ingress::Socket(name) => mistakes.unless(is_socket_name(name), || {
+            IngressTarget::Socket(name) => diagnostics.require(is_socket_name(name), || {
                 format!("ingress socket {name:?} must be one file name of printable ASCII")
             }),
         }
     }
 
     /// Dependencies on a port that is the app's too. It cannot listen there on all addresses, as one of them is taken.
-    pub fn on_ports_of_the_app(&self) -> impl Iterator<Item = &Dependency> {
-        self.dependencies.iter().filter(|dependency| self.ingress.contains(&Ingress::Tcp(dependency.port)))
+    pub fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
+        self.dependencies.iter().filter(|dependency| self.ingress.contains(&IngressTarget::Tcp(dependency.port)))
     }
 
     /// Lowest port below 1024 that the relay or the app listens on.
     #[must_use]
     pub fn lowest_privileged_port(&self) -> Option<u16> {
         let tcp = self.ingress.iter().filter_map(|ingress| match ingress {
-            Ingress::Tcp(port) => Some(*port),
-            Ingress::Socket(_) => None,
+            IngressTarget::Tcp(port) => Some(*port),
+            IngressTarget::Socket(_) => None,
         });
         self.dependencies.iter().map(|dependency| dependency.port).chain(tcp).filter(|port| *port < 1024).min()
     }
 }
 
-fn check_dependency(dependency: &Dependency, mistakes: &mut Mistakes) {
+fn check_dependency(dependency: &Dependency, diagnostics: &mut Diagnostics) {
     let Dependency { host, port, guest_ip, socket: _ } = dependency;
-    mistakes.unless(is_host_name(host) && host.len() <= 240, || format!("dependency host {host:?} is not a host name"));
-    mistakes.unless(*port != 0, || format!("dependency {host:?} has port 0"));
-    mistakes
-        .unless(guest_ip.is_loopback(), || format!("dependency {host:?}: guest_ip {guest_ip} is not in 127.0.0.0/8"));
+    diagnostics.require(is_host_name(host) && host.len() <= 240, || format!("dependency host {host:?} is not a host name"));
+    diagnostics.require(*port != 0, || format!("dependency {host:?} has port 0"));
+    diagnostics
+        .require(guest_ip.is_loopback(), || format!("dependency {host:?}: guest_ip {guest_ip} is not in 127.0.0.0/8"));
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn all_mistakes_are_reported_at_once() {
+    fn reports_all_errors_together() {
         let text = json(|value| {
             value["host_ports"] = serde_json::json!([]);
             value["guest_port"] = 1024.into();
@@ -195,7 +195,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_refused_at_every_level() {
+    fn rejects_unknown_nested_fields() {
         for change in [
             |value: &mut serde_json::Value| value["x"] = 1.into(),
             |value: &mut serde_json::Value| value["link"]["unix"]["x"] = 1.into(),
@@ -207,11 +207,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_good_one_round_trips_and_hides_its_token() {
+    fn round_trips_and_redacts_token() {
         let config = RelayConfig::read(json(|_| ()).as_bytes()).expect("valid");
         assert_eq!(config.lowest_privileged_port(), Some(443));
         assert!(!format!("{config:?}").contains("000102"));
-        let again = serde_json::to_vec(&config).expect("json");
-        assert_eq!(RelayConfig::read(&again[..]).expect("valid"), config);
+        let serialized = serde_json::to_vec(&config).expect("json");
+        assert_eq!(RelayConfig::read(&serialized[..]).expect("valid"), config);
     }
 }

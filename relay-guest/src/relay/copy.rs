@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use nova_proto::frame::HEAD_LEN;
+use nova_proto::frame::HEADER_LEN;
 use nova_proto::framed::Channel;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::timeout;
@@ -24,36 +24,36 @@ use tokio::time::timeout;
 use super::stream::Stream;
 
 /// Bytes a read takes at most: with its head, one record of 64 KiB.
-const BUFFER: usize = 64 * 1024 - HEAD_LEN;
+const BUFFER_SIZE: usize = 64 * 1024 - HEADER_LEN;
 /// To tell the host that the app broke the connection.
-const ABORT_DEADLINE: Duration = Duration::from_secs(1);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For a side to end that is told everything and that nobody listens to any more: closing before it does would reset it.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 thread_local! {
-    static SHARED: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER]);
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_SIZE]);
 }
 
 /// Copies until both directions have ended or one side broke, then closes both accordingly.
 pub async fn copy(mut app: Stream, mut link: Channel<Stream>) {
     let (mut up, mut down) = (Pipe::default(), Pipe::default());
-    let mut end = run(&mut app, &mut link, &mut up, &mut down, Pipe::has_delivered).await;
-    if end.is_ok() {
-        let ended = timeout(LINGER, run(&mut app, &mut link, &mut up, &mut down, |pipe| pipe.done)).await;
-        end = ended.unwrap_or(Ok(()));
+    let mut result = run(&mut app, &mut link, &mut up, &mut down, Pipe::is_delivered).await;
+    if result.is_ok() {
+        let lingered = timeout(LINGER_TIMEOUT, run(&mut app, &mut link, &mut up, &mut down, |pipe| pipe.done)).await;
+        result = lingered.unwrap_or(Ok(()));
     }
-    if !matches!(end, Err((Side::App, _))) {
+    if !matches!(result, Err((Side::App, _))) {
         // A reset would take back what is still on its way, and so would an end with input unread.
-        app.until_heard().await;
+        app.drain().await;
     }
-    match end {
+    match result {
         Ok(()) => {}
         Err((Side::App, error)) => {
             tracing::debug!(%error, "the app's side broke");
             app.reset_on_drop();
             if let Channel::Framed(framed) = &mut link {
                 // Without an answer in time the link just closes, which the host reads as a reset too.
-                let _ = timeout(ABORT_DEADLINE, framed.abort()).await;
+                let _ = timeout(ABORT_TIMEOUT, framed.abort()).await;
             }
         }
         Err((Side::Link, error)) => {
@@ -69,12 +69,12 @@ async fn run(
     link: &mut Channel<Stream>,
     up: &mut Pipe,
     down: &mut Pipe,
-    is_over: impl Fn(&Pipe) -> bool,
+    is_finished: impl Fn(&Pipe) -> bool,
 ) -> Result<(), (Side, io::Error)> {
     poll_fn(|cx| {
         let sent = up.poll(cx, app, link).map_err(|error| (Side::App, error))?;
         let received = down.poll(cx, link, app).map_err(|error| (Side::Link, error))?;
-        let is_done = is_over(up) && is_over(down);
+        let is_done = is_finished(up) && is_finished(down);
         if is_done || (sent.is_ready() && received.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
@@ -88,7 +88,7 @@ enum Side {
 
 /// Which end of a pipe broke.
 #[derive(Debug)]
-enum Broken {
+enum PipeError {
     Source(io::Error),
     Sink(io::Error),
 }
@@ -97,19 +97,19 @@ enum Broken {
 #[derive(Debug, Default)]
 struct Pipe {
     /// `kept[sent..]` was read and is not written yet.
-    kept: Vec<u8>,
+    pending: Vec<u8>,
     sent: usize,
     unflushed: bool,
-    source_ended: bool,
+    source_eof: bool,
     /// The sink takes no more; what the source says is read and forgotten.
-    deaf: bool,
+    discarding: bool,
     done: bool,
 }
 
 impl Pipe {
     /// Whether everything that the sink will take is there.
-    fn has_delivered(&self) -> bool {
-        self.done || self.deaf
+    fn is_delivered(&self) -> bool {
+        self.done || self.discarding
     }
 
     /// Moves what can be moved now; ready at the end, an error when the source broke.
@@ -119,55 +119,55 @@ impl Pipe {
         W: AsyncWrite + Unpin,
     {
         loop {
-            match ready!(self.poll_on(cx, source, sink)) {
+            match ready!(self.poll_copy(cx, source, sink)) {
                 Ok(()) => return Poll::Ready(Ok(())),
-                Err(Broken::Source(error)) => return Poll::Ready(Err(error)),
-                Err(Broken::Sink(error)) => {
+                Err(PipeError::Source(error)) => return Poll::Ready(Err(error)),
+                Err(PipeError::Sink(error)) => {
                     tracing::debug!(%error, "a side takes no more");
-                    (self.deaf, self.kept, self.sent) = (true, Vec::new(), 0);
-                    self.done = self.source_ended;
+                    (self.discarding, self.pending, self.sent) = (true, Vec::new(), 0);
+                    self.done = self.source_eof;
                 }
             }
         }
     }
 
-    fn poll_on<R, W>(&mut self, cx: &mut Context<'_>, source: &mut R, sink: &mut W) -> Poll<Result<(), Broken>>
+    fn poll_copy<R, W>(&mut self, cx: &mut Context<'_>, source: &mut R, sink: &mut W) -> Poll<Result<(), PipeError>>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
         while !self.done {
-            ready!(self.poll_write_kept(cx, sink)).map_err(Broken::Sink)?;
-            if self.source_ended && self.deaf {
+            ready!(self.poll_write_pending(cx, sink)).map_err(PipeError::Sink)?;
+            if self.source_eof && self.discarding {
                 self.done = true;
-            } else if self.source_ended {
-                ready!(Pin::new(&mut *sink).poll_shutdown(cx)).map_err(Broken::Sink)?;
+            } else if self.source_eof {
+                ready!(Pin::new(&mut *sink).poll_shutdown(cx)).map_err(PipeError::Sink)?;
                 self.done = true;
-            } else if SHARED.with_borrow_mut(|buffer| self.poll_move(cx, source, sink, buffer))?.is_pending() {
+            } else if READ_BUFFER.with_borrow_mut(|buffer| self.poll_transfer(cx, source, sink, buffer))?.is_pending() {
                 return self.poll_idle(cx, sink);
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    fn poll_write_kept<W: AsyncWrite + Unpin>(&mut self, cx: &mut Context<'_>, sink: &mut W) -> Poll<io::Result<()>> {
-        while self.sent < self.kept.len() {
-            self.sent += ready!(poll_write(cx, sink, &self.kept[self.sent..]))?;
+    fn poll_write_pending<W: AsyncWrite + Unpin>(&mut self, cx: &mut Context<'_>, sink: &mut W) -> Poll<io::Result<()>> {
+        while self.sent < self.pending.len() {
+            self.sent += ready!(poll_write(cx, sink, &self.pending[self.sent..]))?;
             self.unflushed = true;
         }
-        self.kept.clear();
+        self.pending.clear();
         self.sent = 0;
         Poll::Ready(Ok(()))
     }
 
     /// One read and, right away, one write. Pending means that the source has nothing now.
-    fn poll_move<R, W>(
+    fn poll_transfer<R, W>(
         &mut self,
         cx: &mut Context<'_>,
         source: &mut R,
         sink: &mut W,
         buffer: &mut [u8],
-    ) -> Result<Poll<()>, Broken>
+    ) -> Result<Poll<()>, PipeError>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
@@ -175,29 +175,29 @@ impl Pipe {
         let mut read = ReadBuf::new(buffer);
         match Pin::new(source).poll_read(cx, &mut read) {
             Poll::Pending => return Ok(Poll::Pending),
-            Poll::Ready(result) => result.map_err(Broken::Source)?,
+            Poll::Ready(result) => result.map_err(PipeError::Source)?,
         }
         let bytes = read.filled();
         if bytes.is_empty() {
-            self.source_ended = true;
+            self.source_eof = true;
             return Ok(Poll::Ready(()));
         }
-        if self.deaf {
+        if self.discarding {
             return Ok(Poll::Ready(()));
         }
         let written = match poll_write(cx, sink, bytes) {
-            Poll::Ready(result) => result.map_err(Broken::Sink)?,
+            Poll::Ready(result) => result.map_err(PipeError::Sink)?,
             Poll::Pending => 0,
         };
         self.unflushed |= written > 0;
-        self.kept.extend_from_slice(&bytes[written..]);
+        self.pending.extend_from_slice(&bytes[written..]);
         Ok(Poll::Ready(()))
     }
 
-    fn poll_idle<W: AsyncWrite + Unpin>(&mut self, cx: &mut Context<'_>, sink: &mut W) -> Poll<Result<(), Broken>> {
-        self.kept = Vec::new();
-        if self.unflushed && !self.deaf {
-            ready!(Pin::new(sink).poll_flush(cx)).map_err(Broken::Sink)?;
+    fn poll_idle<W: AsyncWrite + Unpin>(&mut self, cx: &mut Context<'_>, sink: &mut W) -> Poll<Result<(), PipeError>> {
+        self.pending = Vec::new();
+        if self.unflushed && !self.discarding {
+            ready!(Pin::new(sink).poll_flush(cx)).map_err(PipeError::Sink)?;
             self.unflushed = false;
         }
         Poll::Pending

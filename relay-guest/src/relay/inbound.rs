@@ -11,43 +11,43 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nova_proto::framed::Channel;
-use nova_proto::hello::{HEAD_LEN, Hello, Kind, Status, parse_head};
+use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, HelloStatus, parse_header};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::budget::{Budget, Place};
+use super::budget::{ConnectionBudget, ConnectionPermit};
 use super::config::{CALLER_IP, RelayConfig};
 use super::copy::copy;
 use super::link::{LinkListener, connect_unix};
-use super::outbound::ACCEPT_PAUSE;
+use super::outbound::ACCEPT_RETRY_DELAY;
 use super::stream::Stream;
-use crate::config::Ingress;
+use crate::config::IngressTarget;
 
 /// From accept to the last byte of the hello (half-open connections must not hold descriptors). A host with a thousand
 /// calls at once may need some of it.
-const HELLO_DEADLINE: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// For a place among the connections that the relay carries, and for the app to accept.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The kernel drops what comes while the app's queue is full, and asks again after 1 s, 3 s, 7 s: a new attempt is sooner there.
-const ATTEMPT: Duration = Duration::from_millis(250);
+const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// To write the status byte.
-const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The declared targets and how they are reached.
 #[derive(Debug)]
-pub struct Targets {
+pub struct IngressTargets {
     token: BootToken,
-    ingress: Vec<Ingress>,
+    ingress: Vec<IngressTarget>,
     socket_dir: PathBuf,
     workload_ip: Option<Ipv4Addr>,
     /// Whether the log says that a socket of the app is closed to the relay: health checks would fill it.
-    has_told: AtomicBool,
+    logged_permission_error: AtomicBool,
 }
 
-impl Targets {
+impl IngressTargets {
     /// Of a relay.
     #[must_use]
     pub fn new(config: &RelayConfig) -> Self {
@@ -56,40 +56,40 @@ impl Targets {
             ingress: config.ingress.clone(),
             socket_dir: config.socket_dir.clone(),
             workload_ip: config.workload_ip,
-            has_told: AtomicBool::new(false),
+            logged_permission_error: AtomicBool::new(false),
         }
     }
 
     /// What the host is told when the app was not reached. A socket that is not there, or was left by an app that has ended, is like a port
     /// on which nobody listens: the app may still come.
-    fn status(&self, declared: &Ingress, error: &io::Error) -> Status {
+    fn status_for(&self, declared: &IngressTarget, error: &io::Error) -> HelloStatus {
         match (error.kind(), declared) {
-            (io::ErrorKind::TimedOut, _) => Status::Timeout,
-            (io::ErrorKind::PermissionDenied, Ingress::Socket(name)) => {
-                if !self.has_told.swap(true, Ordering::Relaxed) {
+            (io::ErrorKind::TimedOut, _) => HelloStatus::Timeout,
+            (io::ErrorKind::PermissionDenied, IngressTarget::Socket(name)) => {
+                if !self.logged_permission_error.swap(true, Ordering::Relaxed) {
                     let path = self.socket_dir.join(name);
                     tracing::error!("the app's socket {} is closed to the relay: give it mode 0660", path.display());
                 }
-                Status::Denied
+                HelloStatus::Denied
             }
-            _ => Status::Refused,
+            _ => HelloStatus::Refused,
         }
     }
 }
 
 /// Accepts for ever. It never waits on a connection.
-pub async fn serve(listener: LinkListener, targets: Targets, budget: Budget) {
+pub async fn serve(listener: LinkListener, targets: IngressTargets, budget: ConnectionBudget) {
     let targets = Arc::new(targets);
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok(stream) => {
-                    connections.spawn(carry(stream, Arc::clone(&targets), budget.clone()));
+                    connections.spawn(serve_connection(stream, Arc::clone(&targets), budget.clone()));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept from the host");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(_) = connections.join_next() => {}
@@ -97,53 +97,53 @@ pub async fn serve(listener: LinkListener, targets: Targets, budget: Budget) {
     }
 }
 
-async fn carry(mut stream: Stream, targets: Arc<Targets>, budget: Budget) {
-    let Ok(Ok(hello)) = timeout(HELLO_DEADLINE, read_hello(&mut stream)).await else {
+async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budget: ConnectionBudget) {
+    let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await else {
         tracing::debug!("closed a connection of the host: no valid hello in time");
         return;
     };
     let app = connect(&targets, &hello, &budget).await;
-    let status = app.as_ref().map_or_else(|status| *status, |_| Status::Ok);
-    let answered = timeout(STATUS_DEADLINE, stream.write_all(&[status as u8])).await;
-    if let (Ok((app, _place)), Ok(Ok(()))) = (app, answered) {
+    let status = app.as_ref().map_or_else(|status| *status, |_| HelloStatus::Ok);
+    let status_sent = timeout(STATUS_TIMEOUT, stream.write_all(&[status as u8])).await;
+    if let (Ok((app, _permit)), Ok(Ok(()))) = (app, status_sent) {
         copy(app, Channel::new(stream, hello.framed)).await;
     }
 }
 
 async fn read_hello(stream: &mut Stream) -> io::Result<Hello> {
-    let broken = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    let mut head = [0; HEAD_LEN];
+    let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+    let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).await?;
-    let head = parse_head(&head).map_err(broken)?;
+    let head = parse_header(&head).map_err(invalid_data)?;
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).await?;
-    head.with_target(&target).map_err(broken)
+    head.with_target(&target).map_err(invalid_data)
 }
 
-async fn connect(targets: &Targets, hello: &Hello, budget: &Budget) -> Result<(Stream, Place), Status> {
+async fn connect(targets: &IngressTargets, hello: &Hello, budget: &ConnectionBudget) -> Result<(Stream, ConnectionPermit), HelloStatus> {
     if !targets.token.matches(&hello.token) || hello.kind.is_from_guest() {
-        return Err(Status::Denied);
+        return Err(HelloStatus::Denied);
     }
-    let declared = targets.ingress.iter().find(|ingress| is_named(ingress, hello)).ok_or(Status::Absent)?;
-    let connected = timeout(CONNECT_DEADLINE, async {
-        let place = budget.inbound().await;
+    let declared = targets.ingress.iter().find(|ingress| matches_hello(ingress, hello)).ok_or(HelloStatus::Absent)?;
+    let connected = timeout(CONNECT_TIMEOUT, async {
+        let permit = budget.inbound().await;
         let app = match declared {
-            Ingress::Tcp(port) => connect_app(targets.workload_ip, *port).await.map(Stream::Tcp),
-            Ingress::Socket(name) => connect_unix(&targets.socket_dir.join(name)).await.map(Stream::Unix),
+            IngressTarget::Tcp(port) => connect_app(targets.workload_ip, *port).await.map(Stream::Tcp),
+            IngressTarget::Socket(name) => connect_unix(&targets.socket_dir.join(name)).await.map(Stream::Unix),
         };
-        app.map(|app| (app, place))
+        app.map(|app| (app, permit))
     });
     match connected.await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(targets.status(declared, &error)),
-        Err(_) => Err(Status::Timeout),
+        Ok(Err(error)) => Err(targets.status_for(declared, &error)),
+        Err(_) => Err(HelloStatus::Timeout),
     }
 }
 
-fn is_named(ingress: &Ingress, hello: &Hello) -> bool {
+fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {
     match ingress {
-        Ingress::Tcp(port) => hello.kind == Kind::Tcp && hello.target == port.to_string(),
-        Ingress::Socket(name) => hello.kind == Kind::Socket && hello.target == *name,
+        IngressTarget::Tcp(port) => hello.kind == HelloKind::Tcp && hello.target == port.to_string(),
+        IngressTarget::Socket(name) => hello.kind == HelloKind::Socket && hello.target == *name,
     }
 }
 
@@ -166,7 +166,7 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
         // Leaves the choice of the port to connect(2), which can reuse ports in TIME_WAIT.
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind((from, 0).into())?;
-        if let Ok(connected) = timeout(ATTEMPT, socket.connect((to, port).into())).await {
+        if let Ok(connected) = timeout(CONNECT_ATTEMPT_TIMEOUT, socket.connect((to, port).into())).await {
             break connected?;
         }
     };

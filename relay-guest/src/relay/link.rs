@@ -12,16 +12,16 @@ use tokio::time::sleep;
 use tokio_vsock::{VMADDR_CID_ANY, VsockListener, VsockStream};
 
 use super::stream::Stream;
-use crate::config::Link;
-use crate::sys::refuse_descriptors;
+use crate::config::HostLink;
+use crate::sys::disable_fd_passing;
 
 /// Connections that may wait to be accepted. A full backlog stalls a whole VM on hybrid links, and the crate's 128 fills
 /// in one burst.
 pub(crate) const BACKLOG: i32 = 4096;
 /// Between two tries at a Unix socket whose queue is full.
-const REST: Duration = Duration::from_millis(20);
+const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-impl Link {
+impl HostLink {
     /// Opens a connection to a port of the host.
     ///
     /// # Errors
@@ -42,7 +42,7 @@ impl Link {
     pub fn listen(&self, port: u32) -> io::Result<LinkListener> {
         match self {
             Self::Vsock { host_cid } => Ok(LinkListener::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
-            Self::Unix { dir } => LinkListener::at(&dir.join(format!("guest_{port}"))),
+            Self::Unix { dir } => LinkListener::bind_unix(&dir.join(format!("guest_{port}"))),
         }
     }
 }
@@ -71,7 +71,7 @@ impl LinkListener {
     ///
     /// # Errors
     /// When it cannot be bound.
-    pub(crate) fn at(path: &Path) -> io::Result<Self> {
+    pub(crate) fn bind_unix(path: &Path) -> io::Result<Self> {
         Ok(Self::Unix { listener: listen_unix(path)?, path: path.to_owned() })
     }
 
@@ -107,9 +107,9 @@ pub(super) async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     loop {
         let socket = UnixSocket::new_stream()?;
         // The other end may be the app's.
-        refuse_descriptors(socket.as_fd());
+        disable_fd_passing(socket.as_fd());
         match socket.connect(path).await {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(REST).await,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
             connected => return connected,
         }
     }

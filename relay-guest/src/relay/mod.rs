@@ -17,16 +17,16 @@ use std::sync::Arc;
 
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nova_proto::hello::Kind;
+use nova_proto::hello::HelloKind;
 use tokio::task::JoinSet;
 
-use self::budget::Budget;
+use self::budget::ConnectionBudget;
 use self::config::RelayConfig;
-use self::inbound::Targets;
+use self::inbound::IngressTargets;
 use self::outbound::{Listener, Outbound, Purpose};
-use self::slots::Slots;
+use self::slots::SupervisorSlots;
 use crate::config::{Dependency, EgressSocket};
-use crate::handover::Handed;
+use crate::handover::RelayFds;
 
 /// Descriptors that are not connections: listeners, presence, the runtime's own.
 const SPARE_DESCRIPTORS: usize = 64;
@@ -36,7 +36,7 @@ const SPARE_DESCRIPTORS: usize = 64;
 pub enum RelayError {
     /// The process could not be closed to the app.
     #[error("cannot hide the relay's memory from the app: {0}")]
-    Hide(#[source] nix::Error),
+    Harden(#[source] nix::Error),
     /// The link is not there.
     #[error("cannot listen for the host on guest port {port}: {source}; is the guest's vsock driver loaded?")]
     Link {
@@ -56,10 +56,10 @@ pub enum RelayError {
         source: io::Error,
     },
     /// What nova-init handed over cannot be used.
-    #[error("cannot use {what} that nova-init made: {source}")]
-    Handed {
+    #[error("cannot use {name} that nova-init made: {source}")]
+    Handover {
         /// What it is.
-        what: String,
+        name: String,
         /// Why.
         source: io::Error,
     },
@@ -69,9 +69,9 @@ pub enum RelayError {
 ///
 /// # Errors
 /// When the kernel refuses; the relay must not read its configuration then.
-pub fn hide() -> Result<(), RelayError> {
-    prctl::set_dumpable(false).map_err(RelayError::Hide)?;
-    setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(RelayError::Hide)
+pub fn harden_process() -> Result<(), RelayError> {
+    prctl::set_dumpable(false).map_err(RelayError::Harden)?;
+    setrlimit(Resource::RLIMIT_CORE, 0, 0).map_err(RelayError::Harden)
 }
 
 /// A relay whose ports are all bound.
@@ -85,34 +85,34 @@ impl Relay {
     ///
     /// # Errors
     /// Names the first port that cannot be bound.
-    pub fn start(config: RelayConfig, handed: Handed) -> Result<Self, RelayError> {
-        let budget = Budget::new(affordable(config.max_connections));
+    pub fn start(config: RelayConfig, handover: RelayFds) -> Result<Self, RelayError> {
+        let budget = ConnectionBudget::new(raise_nofile_limit(config.max_connections));
         let framed = config.framed;
-        let slots = Arc::new(Slots::new(config.link.clone(), config.boot_token, framed, &config.host_ports));
+        let slots = Arc::new(SupervisorSlots::new(config.link.clone(), config.boot_token, framed, &config.host_ports));
         // No mistake: many apps listen on 127.0.0.1 alone.
-        for Dependency { host, port, .. } in config.on_ports_of_the_app() {
+        for Dependency { host, port, .. } in config.conflicting_dependencies() {
             tracing::warn!(
                 "port {port} is the app's and that of dependency {host}: if the app fails because its address is in use, let it listen on \
                  127.0.0.1 instead of all addresses, or on another port (target_port)"
             );
         }
-        let mut listeners = app_ports(&config)?;
-        listeners.extend(egress_sockets(&config, handed.sockets)?);
-        let tun = handed.tun.map(crate::sys::register).transpose();
-        let tun = tun.map_err(|source| RelayError::Handed { what: ping::DEVICE.to_owned(), source })?;
+        let mut listeners = bind_app_ports(&config)?;
+        listeners.extend(egress_sockets(&config, handover.sockets)?);
+        let tun = handover.tun.map(crate::sys::register).transpose();
+        let tun = tun.map_err(|source| RelayError::Handover { name: ping::DEVICE.to_owned(), source })?;
         let port = config.guest_port;
         let listener = config.link.listen(port).map_err(|source| RelayError::Link { port, source })?;
 
         let mut tasks = JoinSet::new();
-        tasks.spawn(inbound::serve(listener, Targets::new(&config), budget.clone()));
+        tasks.spawn(inbound::serve(listener, IngressTargets::new(&config), budget.clone()));
         for (listener, purpose) in listeners {
             tasks.spawn(Outbound::new(listener, purpose, Arc::clone(&slots), budget.clone()).serve());
         }
-        if let Some((tun, from)) = tun.zip(config.ping_from) {
-            tasks.spawn(ping::serve(tun, from, Arc::clone(&slots)));
+        if let Some((tun, source_ip)) = tun.zip(config.ping_from) {
+            tasks.spawn(ping::serve(tun, source_ip, Arc::clone(&slots)));
         }
         for index in 0..slots.count() {
-            tasks.spawn(Arc::clone(&slots).keep_presence(index));
+            tasks.spawn(Arc::clone(&slots).maintain_presence(index));
         }
         Ok(Self { tasks })
     }
@@ -123,10 +123,10 @@ impl Relay {
     }
 }
 
-fn app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
-    let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.proxy_port), Kind::Proxy, String::new());
-    let dependencies = config.dependencies.iter().map(|it| (it.listen_on(), Kind::Dependency, it.target()));
-    let bind = |(address, kind, target): (SocketAddrV4, Kind, String)| {
+fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
+    let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.proxy_port), HelloKind::Proxy, String::new());
+    let dependencies = config.dependencies.iter().map(|dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target()));
+    let bind = |(address, kind, target): (SocketAddrV4, HelloKind, String)| {
         let purpose = if target.is_empty() { "the app's proxy".into() } else { format!("dependency {target}") };
         let listener = Listener::tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
         Ok((listener, Purpose { kind, target }))
@@ -135,23 +135,23 @@ fn app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayErro
 }
 
 fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Vec<(Listener, Purpose)>, RelayError> {
-    let take = |(socket, said): (UnixListener, &EgressSocket)| {
+    let adopt = |(socket, spec): (UnixListener, &EgressSocket)| {
         let listener =
-            Listener::unix(socket).map_err(|source| RelayError::Handed { what: said.name.clone(), source })?;
-        let purpose = match &said.dependency {
-            None => Purpose { kind: Kind::Unix, target: said.name.clone() },
-            Some(dependency) => Purpose { kind: Kind::Dependency, target: dependency.clone() },
+            Listener::unix(socket).map_err(|source| RelayError::Handover { name: spec.name.clone(), source })?;
+        let purpose = match &spec.dependency {
+            None => Purpose { kind: HelloKind::Unix, target: spec.name.clone() },
+            Some(dependency) => Purpose { kind: HelloKind::Dependency, target: dependency.clone() },
         };
         Ok((listener, purpose))
     };
-    sockets.into_iter().zip(&config.egress_sockets).map(take).collect()
+    sockets.into_iter().zip(&config.egress_sockets).map(adopt).collect()
 }
 
 /// Raises the limit of descriptors for two a connection; where that is not allowed, fewer connections are carried.
-fn affordable(max_connections: usize) -> usize {
-    let wanted = (max_connections * 2 + SPARE_DESCRIPTORS) as u64;
+fn raise_nofile_limit(max_connections: usize) -> usize {
+    let needed = (max_connections * 2 + SPARE_DESCRIPTORS) as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return max_connections };
-    let limit = wanted.min(hard).max(soft);
+    let limit = needed.min(hard).max(soft);
     let granted = if setrlimit(Resource::RLIMIT_NOFILE, limit, hard).is_ok() { limit } else { soft };
     let spare = SPARE_DESCRIPTORS as u64;
     let affordable = usize::try_from(granted.saturating_sub(spare) / 2).unwrap_or(max_connections).max(1);

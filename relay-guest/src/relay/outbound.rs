@@ -9,34 +9,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_proto::framed::Channel;
-use nova_proto::hello::Kind;
+use nova_proto::hello::HelloKind;
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::task::JoinSet;
 
-use super::budget::{Budget, Place};
+use super::budget::{ConnectionBudget, ConnectionPermit};
 use super::copy::copy;
 use super::link::BACKLOG;
-use super::slots::Slots;
+use super::slots::SupervisorSlots;
 use super::stream::Stream;
-use crate::sys::refuse_descriptors;
+use crate::sys::disable_fd_passing;
 
 /// After a failed accept (no descriptors left, say), so that the loop does not spin.
-pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// One port or socket of the guest and what a connection to it means to the supervisor.
 #[derive(Debug)]
 pub struct Outbound {
     listener: Listener,
     purpose: Arc<Purpose>,
-    slots: Arc<Slots>,
-    budget: Budget,
+    slots: Arc<SupervisorSlots>,
+    budget: ConnectionBudget,
 }
 
 /// What a connection is for, as its hello says it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Purpose {
     /// The hello's kind.
-    pub kind: Kind,
+    pub kind: HelloKind,
     /// The hello's target.
     pub target: String,
 }
@@ -68,7 +68,7 @@ impl Listener {
     /// # Errors
     /// Those of the runtime.
     pub fn unix(socket: StdUnixListener) -> io::Result<Self> {
-        refuse_descriptors(socket.as_fd());
+        disable_fd_passing(socket.as_fd());
         socket.set_nonblocking(true)?;
         UnixListener::from_std(socket).map(Self::Unix)
     }
@@ -84,7 +84,7 @@ impl Listener {
 impl Outbound {
     /// Of a listener.
     #[must_use]
-    pub fn new(listener: Listener, purpose: Purpose, slots: Arc<Slots>, budget: Budget) -> Self {
+    pub fn new(listener: Listener, purpose: Purpose, slots: Arc<SupervisorSlots>, budget: ConnectionBudget) -> Self {
         Self { listener, purpose: Arc::new(purpose), slots, budget }
     }
 
@@ -96,12 +96,12 @@ impl Outbound {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok(app) => {
-                        let place = self.budget.outbound().await;
-                        connections.spawn(carry(app, Arc::clone(&self.purpose), Arc::clone(&self.slots), place));
+                        let permit = self.budget.outbound().await;
+                        connections.spawn(serve_connection(app, Arc::clone(&self.purpose), Arc::clone(&self.slots), permit));
                     }
                     Err(error) => {
                         tracing::debug!(%error, "cannot accept from the app");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
                 Some(_) = connections.join_next() => {}
@@ -110,9 +110,9 @@ impl Outbound {
     }
 }
 
-async fn carry(app: Stream, purpose: Arc<Purpose>, slots: Arc<Slots>, _place: Place) {
+async fn serve_connection(app: Stream, purpose: Arc<Purpose>, slots: Arc<SupervisorSlots>, _permit: ConnectionPermit) {
     match slots.open(purpose.kind, &purpose.target).await {
-        Ok((stream, _counted)) => {
+        Ok((stream, _guard)) => {
             if let Stream::Tcp(tcp) = &app {
                 // Both ends copy as they read; waiting for fuller packets only adds delay.
                 let _ = tcp.set_nodelay(true);

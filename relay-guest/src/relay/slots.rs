@@ -13,39 +13,39 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_proto::hello::{Hello, Kind};
+use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::stream::Stream;
-use crate::config::Link;
+use crate::config::HostLink;
 
 /// To reach a host port, over all instances together.
-const DIAL_DEADLINE: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// An instance takes a connection in less than a millisecond. One that has not done so by now has a full queue, or hangs.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// To write a hello: it fits into any socket buffer, so only a dead peer takes longer.
-const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// A presence connection that lives this long has somebody behind it who serves this guest: a supervisor that cannot ends it at once, and
 /// an emulated muxer accepts first and closes when it finds nobody.
-const SETTLE: Duration = Duration::from_millis(200);
+const ALIVE_THRESHOLD: Duration = Duration::from_millis(200);
 /// One that lives this long is kept. Older supervisors that have no SVID for the guest end it after two seconds, again and again.
-const LASTING: Duration = Duration::from_secs(4);
+const ESTABLISHED_THRESHOLD: Duration = Duration::from_secs(4);
 /// How often that is told.
-const SELDOM: Duration = Duration::from_mins(10);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_mins(10);
 /// Between two tries for a presence connection, doubled each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// All instances.
 #[derive(Debug)]
-pub struct Slots {
-    link: Link,
+pub struct SupervisorSlots {
+    link: HostLink,
     token: BootToken,
     framed: bool,
     slots: Vec<Slot>,
     /// Who is first among equals.
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -64,16 +64,16 @@ impl Slot {
 
 /// Counts a connection at its instance, for as long as it is held.
 #[derive(Debug)]
-pub struct Counted(Arc<AtomicUsize>);
+pub struct LoadGuard(Arc<AtomicUsize>);
 
-impl Counted {
-    fn at(slot: &Slot) -> Self {
+impl LoadGuard {
+    fn new(slot: &Slot) -> Self {
         slot.open.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(&slot.open))
     }
 }
 
-impl Drop for Counted {
+impl Drop for LoadGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -81,11 +81,11 @@ impl Drop for Counted {
 
 /// Something that happens again and again, and is told once and then seldom.
 #[derive(Debug, Default)]
-pub(crate) struct Repeated(Option<Instant>);
+pub(crate) struct LogThrottle(Option<Instant>);
 
-impl Repeated {
+impl LogThrottle {
     pub(crate) fn is_due(&mut self, now: Instant) -> bool {
-        let is_due = self.0.is_none_or(|told| now.saturating_duration_since(told) >= SELDOM);
+        let is_due = self.0.is_none_or(|last_logged| now.saturating_duration_since(last_logged) >= LOG_REPEAT_INTERVAL);
         if is_due {
             self.0 = Some(now);
         }
@@ -93,12 +93,12 @@ impl Repeated {
     }
 }
 
-impl Slots {
+impl SupervisorSlots {
     /// Nothing is dialled yet.
     #[must_use]
-    pub fn new(link: Link, token: BootToken, framed: bool, ports: &[u32]) -> Self {
+    pub fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
         let slot = |port: &u32| Slot { port: *port, alive: AtomicBool::new(false), open: Arc::default() };
-        Self { link, token, framed, slots: ports.iter().map(slot).collect(), turn: AtomicUsize::new(0) }
+        Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
     /// Whether connections use records.
@@ -118,14 +118,14 @@ impl Slots {
     ///
     /// # Errors
     /// When no instance answers in time.
-    pub async fn open(&self, kind: Kind, target: &str) -> io::Result<(Stream, Counted)> {
+    pub async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
         let hello = self.hello(kind, target)?;
-        self.first_of(&self.in_order(), &hello).await
+        self.race(&self.by_preference(), &hello).await
     }
 
-    fn in_order(&self) -> Vec<&Slot> {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.slots.len().max(1);
-        let (later, first) = self.slots.split_at(turn);
+    fn by_preference(&self) -> Vec<&Slot> {
+        let offset = self.round_robin.fetch_add(1, Ordering::Relaxed) % self.slots.len().max(1);
+        let (later, first) = self.slots.split_at(offset);
         let mut order: Vec<&Slot> = first.iter().chain(later).collect();
         // Each is looked at once: the counts change meanwhile.
         order.sort_by_cached_key(|slot| (!slot.is_alive(), slot.open.load(Ordering::Relaxed)));
@@ -134,73 +134,73 @@ impl Slots {
 
     /// Tries one after the other. A live one does not wait until the one before it has failed, only for its head start; one that
     /// nobody vouches for does, since a muxer may take a connection that leads nowhere.
-    fn first_of<'a>(&'a self, order: &'a [&'a Slot], hello: &'a [u8]) -> BoxFuture<'a, io::Result<(Stream, Counted)>> {
+    fn race<'a>(&'a self, order: &'a [&'a Slot], hello: &'a [u8]) -> BoxFuture<'a, io::Result<(Stream, LoadGuard)>> {
         async move {
             let Some((slot, others)) = order.split_first() else { return Err(io::ErrorKind::NotConnected.into()) };
-            let mut this = pin!(self.open_slot(slot, hello));
-            let Some(next) = others.first() else { return this.await };
-            let head_start = if next.is_alive() { HEAD_START } else { DIAL_DEADLINE + HELLO_DEADLINE };
-            match timeout(head_start, &mut this).await {
+            let mut current = pin!(self.open_slot(slot, hello));
+            let Some(next) = others.first() else { return current.await };
+            let head_start = if next.is_alive() { HEAD_START } else { DIAL_TIMEOUT + HELLO_TIMEOUT };
+            match timeout(head_start, &mut current).await {
                 Ok(Ok(opened)) => return Ok(opened),
-                Ok(Err(_)) => return self.first_of(others, hello).await,
+                Ok(Err(_)) => return self.race(others, hello).await,
                 Err(_) => {}
             }
-            let mut other = self.first_of(others, hello);
+            let mut fallback = self.race(others, hello);
             tokio::select! {
-                opened = &mut this => if opened.is_ok() { opened } else { other.await },
-                opened = &mut other => if opened.is_ok() { opened } else { this.await },
+                opened = &mut current => if opened.is_ok() { opened } else { fallback.await },
+                opened = &mut fallback => if opened.is_ok() { opened } else { current.await },
             }
         }
         .boxed()
     }
 
-    async fn open_slot(&self, slot: &Slot, hello: &[u8]) -> io::Result<(Stream, Counted)> {
+    async fn open_slot(&self, slot: &Slot, hello: &[u8]) -> io::Result<(Stream, LoadGuard)> {
         // From now on, so that those that come together do not all go to the same one.
-        let counted = Counted::at(slot);
-        Ok((self.dial(slot, hello).await?, counted))
+        let guard = LoadGuard::new(slot);
+        Ok((self.dial(slot, hello).await?, guard))
     }
 
     async fn dial(&self, slot: &Slot, hello: &[u8]) -> io::Result<Stream> {
-        let share = DIAL_DEADLINE / u32::try_from(self.slots.len()).unwrap_or(1);
-        let mut stream = timeout(share, self.link.dial(slot.port)).await??;
-        timeout(HELLO_DEADLINE, stream.write_all(hello)).await??;
+        let slot_timeout = DIAL_TIMEOUT / u32::try_from(self.slots.len()).unwrap_or(1);
+        let mut stream = timeout(slot_timeout, self.link.dial(slot.port)).await??;
+        timeout(HELLO_TIMEOUT, stream.write_all(hello)).await??;
         Ok(stream)
     }
 
-    fn hello(&self, kind: Kind, target: &str) -> io::Result<Vec<u8>> {
+    fn hello(&self, kind: HelloKind, target: &str) -> io::Result<Vec<u8>> {
         let hello = Hello { kind, framed: self.framed, token: self.token.0, target: target.to_owned() };
         hello.encode().map_err(io::Error::other)
     }
 
     /// Keeps the presence connection of one instance open, for ever.
-    pub async fn keep_presence(self: Arc<Self>, index: usize) {
+    pub async fn maintain_presence(self: Arc<Self>, index: usize) {
         let Some(slot) = self.slots.get(index) else { return };
-        let Ok(hello) = self.hello(Kind::Presence, "") else { return };
-        let (mut backoff, mut refusals, mut silence) = (BACKOFF.0, Repeated::default(), Repeated::default());
+        let Ok(hello) = self.hello(HelloKind::Presence, "") else { return };
+        let (mut backoff, mut closed_log, mut unreachable_log) = (BACKOFF.0, LogThrottle::default(), LogThrottle::default());
         loop {
             if let Ok(mut stream) = self.dial(slot, &hello).await
-                && timeout(SETTLE, stream.read_u8()).await.is_err()
+                && timeout(ALIVE_THRESHOLD, stream.read_u8()).await.is_err()
             {
                 slot.alive.store(true, Ordering::Relaxed);
                 backoff = BACKOFF.0;
                 // The supervisor never writes here: whatever comes is the end.
-                let mut end = pin!(stream.read_u8());
-                let is_kept = timeout(LASTING, &mut end).await.is_err();
-                if is_kept {
-                    refusals = Repeated::default();
+                let mut closed = pin!(stream.read_u8());
+                let is_established = timeout(ESTABLISHED_THRESHOLD, &mut closed).await.is_err();
+                if is_established {
+                    closed_log = LogThrottle::default();
                     tracing::info!(port = slot.port, "the supervisor is there");
-                    let _ = end.await;
+                    let _ = closed.await;
                 }
                 slot.alive.store(false, Ordering::Relaxed);
-                if is_kept {
+                if is_established {
                     tracing::warn!(port = slot.port, "the supervisor is gone, dialling again");
-                } else if refusals.is_due(Instant::now()) {
+                } else if closed_log.is_due(Instant::now()) {
                     tracing::warn!(
                         port = slot.port,
                         "the supervisor keeps no connection yet, dialling again; its `endpoints` say why"
                     );
                 }
-            } else if backoff == BACKOFF.1 && silence.is_due(Instant::now()) {
+            } else if backoff == BACKOFF.1 && unreachable_log.is_due(Instant::now()) {
                 tracing::warn!(
                     port = slot.port,
                     "no supervisor takes calls on this port: it is away, its `endpoints` say why it cannot serve this guest, or the \
@@ -223,74 +223,74 @@ mod tests {
     use super::*;
 
     /// Two instances that answer, and a relay that knows it.
-    fn two() -> (Slots, [UnixListener; 2], TempDir) {
+    fn two_instances() -> (SupervisorSlots, [UnixListener; 2], TempDir) {
         let dir = tempfile::tempdir().expect("a folder");
         let hosts =
             [15001, 15002].map(|port| UnixListener::bind(dir.path().join(format!("host_{port}"))).expect("bound"));
-        let link = Link::Unix { dir: dir.path().to_owned() };
-        let slots = Slots::new(link, BootToken([7; 16]), false, &[15001, 15002]);
+        let link = HostLink::Unix { dir: dir.path().to_owned() };
+        let slots = SupervisorSlots::new(link, BootToken([7; 16]), false, &[15001, 15002]);
         slots.slots.iter().for_each(|slot| slot.alive.store(true, Ordering::Relaxed));
         (slots, hosts, dir)
     }
 
-    fn open_at(slots: &Slots) -> [usize; 2] {
+    fn open_counts(slots: &SupervisorSlots) -> [usize; 2] {
         [0, 1].map(|index| slots.slots[index].open.load(Ordering::Relaxed))
     }
 
     #[test]
-    fn what_happens_every_two_seconds_is_told_every_ten_minutes() {
-        let (mut refusals, start) = (Repeated::default(), Instant::now());
-        let told = (0..600).filter(|turn| refusals.is_due(start + Duration::from_secs(2) * *turn)).count();
-        assert_eq!(told, 2);
+    fn throttles_repeated_warnings() {
+        let (mut closed_log, start) = (LogThrottle::default(), Instant::now());
+        let logged = (0..600).filter(|tick| closed_log.is_due(start + Duration::from_secs(2) * *tick)).count();
+        assert_eq!(logged, 2);
     }
 
     #[tokio::test]
-    async fn connections_are_spread_and_the_next_goes_where_fewest_are_open() {
-        let (slots, _hosts, _dir) = two();
+    async fn picks_least_loaded_instance() {
+        let (slots, _hosts, _dir) = two_instances();
         let mut open = Vec::new();
         for _ in 0..10 {
-            open.push(slots.open(Kind::Proxy, "").await.expect("opened"));
+            open.push(slots.open(HelloKind::Proxy, "").await.expect("opened"));
         }
-        assert_eq!(open_at(&slots), [5, 5]);
+        assert_eq!(open_counts(&slots), [5, 5]);
         // Those of one instance end, and the next ones fill the gap.
-        open.retain(|(_, counted)| Arc::ptr_eq(&counted.0, &slots.slots[1].open));
-        assert_eq!(open_at(&slots), [0, 5]);
+        open.retain(|(_, guard)| Arc::ptr_eq(&guard.0, &slots.slots[1].open));
+        assert_eq!(open_counts(&slots), [0, 5]);
         for _ in 0..5 {
-            open.push(slots.open(Kind::Proxy, "").await.expect("opened"));
+            open.push(slots.open(HelloKind::Proxy, "").await.expect("opened"));
         }
-        assert_eq!(open_at(&slots), [5, 5]);
+        assert_eq!(open_counts(&slots), [5, 5]);
         drop(open);
-        assert_eq!(open_at(&slots), [0, 0]);
+        assert_eq!(open_counts(&slots), [0, 0]);
     }
 
     #[tokio::test]
-    async fn those_that_come_together_are_spread_too() {
-        let (slots, _hosts, _dir) = two();
-        let open = futures_util::future::join_all((0..10).map(|_| slots.open(Kind::Proxy, ""))).await;
+    async fn balances_concurrent_connections() {
+        let (slots, _hosts, _dir) = two_instances();
+        let open = futures_util::future::join_all((0..10).map(|_| slots.open(HelloKind::Proxy, ""))).await;
         assert!(open.iter().all(Result::is_ok));
-        assert_eq!(open_at(&slots), [5, 5]);
+        assert_eq!(open_counts(&slots), [5, 5]);
     }
 
     #[tokio::test]
-    async fn the_other_instance_is_tried_when_the_queue_of_one_is_full() {
-        let (slots, hosts, _dir) = two();
+    async fn fails_over_on_full_backlog() {
+        let (slots, hosts, _dir) = two_instances();
         listen(&hosts[0], Backlog::new(1).expect("a length")).expect("a short queue");
         let mut open = Vec::new();
         // Nobody accepts: the first instance takes two or three, then its queue is full, while the relay would go on halving.
         for _ in 0..20 {
-            open.push(slots.open(Kind::Proxy, "").await.expect("the other one has room"));
+            open.push(slots.open(HelloKind::Proxy, "").await.expect("the other one has room"));
         }
-        let [full, idle] = open_at(&slots);
+        let [full, idle] = open_counts(&slots);
         assert!(full < 5 && full + idle == 20, "{full} and {idle}");
     }
 
     #[tokio::test]
-    async fn an_instance_that_was_killed_a_moment_ago_costs_nothing() {
-        let (slots, hosts, _dir) = two();
+    async fn fails_over_from_killed_instance() {
+        let (slots, hosts, _dir) = two_instances();
         let [first, _second] = hosts;
         drop(first);
         for _ in 0..4 {
-            slots.open(Kind::Proxy, "").await.expect("the other one answers");
+            slots.open(HelloKind::Proxy, "").await.expect("the other one answers");
         }
     }
 }

@@ -11,12 +11,12 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 use tokio_vsock::VsockStream;
 
-use crate::sys::undelivered;
+use crate::sys::unacked_bytes;
 
 /// For an app to take what it was told last. If it takes nothing for so long, it is not waited for.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks at what the kernel has not delivered yet.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Largest write to a vsock, in bytes. From just below 32 KiB, Linux 6.17 and recent 6.12 kernels spread a packet over several virtio
 /// descriptors, and vhost-device-vsock drops it. Other VMMs have had the same bug (cloud-hypervisor#7672, libkrun#535).
@@ -43,22 +43,22 @@ impl Stream {
     }
 
     /// Waits until the other end has got all that was written, or takes nothing of it for too long.
-    pub async fn until_heard(&self) {
-        let (mut left, mut since) = (u32::MAX, Instant::now());
-        while since.elapsed() < LAST_WORDS {
+    pub async fn drain(&self) {
+        let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
+        while last_progress.elapsed() < DRAIN_TIMEOUT {
             match self.undelivered() {
                 0 => return,
-                now if now < left => (left, since) = (now, Instant::now()),
+                queued if queued < remaining => (remaining, last_progress) = (queued, Instant::now()),
                 _ => {}
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// An end that is gone gets nothing any more.
     fn undelivered(&self) -> u32 {
         match self {
-            Self::Tcp(tcp) if tcp.peer_addr().is_ok() => undelivered(tcp.as_fd()),
+            Self::Tcp(tcp) if tcp.peer_addr().is_ok() => unacked_bytes(tcp.as_fd()),
             _ => 0,
         }
     }

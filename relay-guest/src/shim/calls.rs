@@ -15,53 +15,53 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
-use nova_proto::syscalls::{Answer, Call, File, Question, Start};
+use nova_proto::syscalls::{SyscallResponse, PendingCall, ExecFile, SyscallRequest, ExecTarget};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::digest::Digests;
-use super::never::{errno, refusal};
-use super::node::{Node, Refused};
-use super::program::{self, Found};
-use super::sys::notify::{self, State, Waiting};
+use super::digest::DigestCache;
+use super::never::{errno, forced_errno};
+use super::node::{NodeClient, LocalDenial};
+use super::program::{self, ResolvedExec};
+use super::sys::notify::{self, ListenerState, Notification};
 
 /// Programs that are looked for at a time; finding one takes some microseconds.
-const SEEKERS: usize = 8;
+const MAX_LOOKUPS: usize = 8;
 /// Time limit for finding and hashing the files of one exec, including queueing. The node's time limit starts afterwards.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often an exec that is being inspected is checked for a thread that has been killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Above this the kernel takes a number for a result and not for an error.
-const ERRNO_MAX: u16 = 4095;
+const MAX_ERRNO: u16 = 4095;
 
 /// An app whose calls are served.
 struct App {
     listener: AsyncFd<OwnedFd>,
     /// Time limit for the node's verdicts.
-    limit: Duration,
+    verdict_timeout: Duration,
 }
 
 /// What decides calls, for all apps of the guest.
 #[derive(Debug)]
-pub(super) struct Desk {
-    node: Arc<Node>,
-    digests: Digests,
-    seekers: Arc<Semaphore>,
-    limit: Duration,
+pub(super) struct SyscallDispatcher {
+    node: Arc<NodeClient>,
+    digests: DigestCache,
+    lookup_permits: Arc<Semaphore>,
+    verdict_timeout: Duration,
     /// Length of a notification.
-    length: usize,
+    notification_size: usize,
 }
 
-impl Desk {
+impl SyscallDispatcher {
     /// Asks `node`, and waits for each verdict for `limit`, unless the node holds the calls of an app.
     ///
     /// # Errors
     /// When the kernel has no notifications.
-    pub(super) fn new(node: Arc<Node>, limit: Duration) -> io::Result<Self> {
-        let seekers = Arc::new(Semaphore::new(SEEKERS));
-        Ok(Self { node, digests: Digests::new(), seekers, limit, length: notify::length()? })
+    pub(super) fn new(node: Arc<NodeClient>, verdict_timeout: Duration) -> io::Result<Self> {
+        let lookup_permits = Arc::new(Semaphore::new(MAX_LOOKUPS));
+        Ok(Self { node, digests: DigestCache::new(), lookup_permits, verdict_timeout, notification_size: notify::notification_size()? })
     }
 
     /// An app starts that can write files of root.
@@ -74,7 +74,7 @@ impl Desk {
     /// # Errors
     /// When the listener cannot be used. It is closed then, and the kernel refuses what the filter does not allow.
     pub(super) async fn serve(self: Arc<Self>, listener: OwnedFd, hold: Duration) -> io::Result<()> {
-        let app = Arc::new(App { listener: crate::sys::register(listener)?, limit: self.limit + hold });
+        let app = Arc::new(App { listener: crate::sys::register(listener)?, verdict_timeout: self.verdict_timeout + hold });
         let listener = &app.listener;
         let mut calls = JoinSet::new();
         loop {
@@ -83,12 +83,12 @@ impl Desk {
                 Some(_) = calls.join_next() => continue,
             };
             // Looked at first: to receive without a waiting call would stop everything.
-            match notify::state(listener.as_fd())? {
-                State::Ended => return Ok(()),
-                State::Quiet => ready.clear_ready(),
-                State::Waiting => match notify::receive(listener.as_fd(), self.length) {
+            match notify::poll_state(listener.as_fd())? {
+                ListenerState::Closed => return Ok(()),
+                ListenerState::Idle => ready.clear_ready(),
+                ListenerState::Pending => match notify::receive(listener.as_fd(), self.notification_size) {
                     Ok(call) => {
-                        calls.spawn(Arc::clone(&self).settle(Arc::clone(&app), call));
+                        calls.spawn(Arc::clone(&self).handle(Arc::clone(&app), call));
                     }
                     // Its thread was killed or interrupted meanwhile.
                     Err(Errno::ENOENT | Errno::EINTR) => {}
@@ -98,20 +98,20 @@ impl Desk {
         }
     }
 
-    async fn settle(self: Arc<Self>, app: Arc<App>, call: Waiting) {
-        let error = match refusal(&call) {
+    async fn handle(self: Arc<Self>, app: Arc<App>, call: Notification) {
+        let error = match forced_errno(&call) {
             Some(error) => self.deny(&call, error).await,
-            None if program::is_start(&call) => self.judge_exec(&app, &call).await,
-            None => self.judge(&app, &call, None).await,
+            None if program::is_exec(&call) => self.decide_exec(&app, &call).await,
+            None => self.decide(&app, &call, None).await,
         };
         if app.is_waiting(&call) {
             // It may be killed just now.
-            let _ = notify::answer(app.listener.as_fd(), call.id, error);
+            let _ = notify::respond(app.listener.as_fd(), call.id, error);
         }
     }
 
     /// Returns the errno for an `execve` or `execveat`, or 0 to let it continue.
-    async fn judge_exec(&self, app: &App, call: &Waiting) -> u16 {
+    async fn decide_exec(&self, app: &App, call: &Notification) -> u16 {
         let killed = async {
             while app.is_waiting(call) {
                 sleep(POLL_INTERVAL).await;
@@ -127,7 +127,7 @@ impl Desk {
             return errno(libc::EPERM);
         }
         match inspected {
-            Ok(start) => self.judge(app, call, Some(start)).await,
+            Ok(target) => self.decide(app, call, Some(target)).await,
             // Not a denial: the kernel returns the same, and every search along PATH runs into these.
             Err(error) if [libc::ENOENT, libc::ENOTDIR, libc::EACCES].map(errno).contains(&error) => error,
             Err(error) => self.deny(call, error).await,
@@ -135,60 +135,60 @@ impl Desk {
     }
 
     /// Returns the node's errno for a call, or 0 to let it continue.
-    async fn judge(&self, app: &App, call: &Waiting, start: Option<Start>) -> u16 {
-        self.ask(app.limit, call, start).await.unwrap_or_else(|| {
-            self.node.count(Refused { arch: call.arch, number: call.number, is_unanswered: true });
+    async fn decide(&self, app: &App, call: &Notification, target: Option<ExecTarget>) -> u16 {
+        self.request_verdict(app.verdict_timeout, call, target).await.unwrap_or_else(|| {
+            self.node.count_denial(LocalDenial { arch: call.arch, number: call.number, timed_out: true });
             errno(libc::EPERM)
         })
     }
 
     /// Has the node log a call that fails with `error` regardless of its verdict.
-    async fn deny(&self, call: &Waiting, error: u16) -> u16 {
-        if self.ask(self.limit, call, None).await.is_none() {
-            self.node.count(Refused { arch: call.arch, number: call.number, is_unanswered: false });
+    async fn deny(&self, call: &Notification, error: u16) -> u16 {
+        if self.request_verdict(self.verdict_timeout, call, None).await.is_none() {
+            self.node.count_denial(LocalDenial { arch: call.arch, number: call.number, timed_out: false });
         }
         error
     }
 
-    async fn ask(&self, limit: Duration, call: &Waiting, start: Option<Start>) -> Option<u16> {
-        let Waiting { thread, arch, number, registers, .. } = *call;
-        let question = |id| Question::Call(Call { id, thread, arch, number, registers, start });
-        match self.node.ask(limit, question).await? {
-            Answer::Verdict { errno, .. } if errno <= ERRNO_MAX => Some(errno),
+    async fn request_verdict(&self, verdict_timeout: Duration, call: &Notification, target: Option<ExecTarget>) -> Option<u16> {
+        let Notification { thread, arch, number, registers, .. } = *call;
+        let request = |id| SyscallRequest::Call(PendingCall { id, thread, arch, number, registers, exec: target });
+        match self.node.call(verdict_timeout, request).await? {
+            SyscallResponse::Verdict { errno, .. } if errno <= MAX_ERRNO => Some(errno),
             _ => None,
         }
     }
 
     /// Finds and hashes the files that an exec would run. A file that is not hashed in time has no digest.
-    async fn inspect(&self, call: Waiting) -> Result<Start, u16> {
+    async fn inspect(&self, call: Notification) -> Result<ExecTarget, u16> {
         let deadline = Instant::now() + INSPECT_TIMEOUT;
         let found = timeout_at(deadline, self.find(call)).await.map_err(|_| errno(libc::EPERM))?;
-        let Found { files: found, arguments, loader } = found?;
+        let ResolvedExec { files: found, arguments, loader } = found?;
         let mut files = Vec::new();
         for (path, file) in found {
             let sha256 = match file {
-                Some(file) => timeout_at(deadline, self.digests.of(file)).await.ok().flatten(),
+                Some(file) => timeout_at(deadline, self.digests.digest(file)).await.ok().flatten(),
                 None => None,
             };
-            files.push(File { path, sha256 });
+            files.push(ExecFile { path, sha256 });
         }
-        Ok(Start { files, arguments, loader })
+        Ok(ExecTarget { files, arguments, loader })
     }
 
-    async fn find(&self, call: Waiting) -> Result<Found, u16> {
-        let refused = errno(libc::EPERM);
-        let place = Arc::clone(&self.seekers).acquire_owned().await.map_err(|_| refused)?;
-        let seek = move || {
-            let found = program::find(&call);
-            drop(place);
+    async fn find(&self, call: Notification) -> Result<ResolvedExec, u16> {
+        let denied = errno(libc::EPERM);
+        let permit = Arc::clone(&self.lookup_permits).acquire_owned().await.map_err(|_| denied)?;
+        let lookup = move || {
+            let found = program::resolve(&call);
+            drop(permit);
             found
         };
-        spawn_blocking(seek).await.map_err(|_| refused)?.map_err(|error| errno(error.raw_os_error()))
+        spawn_blocking(lookup).await.map_err(|_| denied)?.map_err(|error| errno(error.raw_os_error()))
     }
 }
 
 impl App {
-    fn is_waiting(&self, call: &Waiting) -> bool {
+    fn is_waiting(&self, call: &Notification) -> bool {
         notify::is_waiting(self.listener.as_fd(), call.id)
     }
 }

@@ -8,13 +8,13 @@ use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
 
-use super::socket::NAME;
-use crate::config::{ConfigError, Link, Mistakes, token_hex};
+use super::socket::DEFAULT_SOCKET;
+use crate::config::{ConfigError, HostLink, Diagnostics, token_hex};
 
 /// Longest configuration that is read, in bytes.
-const LONGEST: u64 = 64 * 1024;
+const MAX_CONFIG_SIZE: u64 = 64 * 1024;
 /// Longest name of an abstract socket, without its `@`.
-const NAME_MAX: usize = 107;
+const MAX_NAME_LEN: usize = 107;
 
 /// What the forwarder needs to know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct ForwardConfig {
     #[serde(with = "token_hex")]
     pub boot_token: BootToken,
     /// The way to the host.
-    pub link: Link,
+    pub link: HostLink,
     /// Where the node's syscall supervisor listens.
     #[serde(default = "default_port")]
     pub host_port: u32,
@@ -32,7 +32,7 @@ pub struct ForwardConfig {
     #[serde(default = "default_socket")]
     pub socket: String,
     /// Milliseconds to wait for the node's verdict before a call is denied.
-    #[serde(default = "default_answer_ms")]
+    #[serde(default = "default_verdict_timeout_ms")]
     pub answer_ms: u64,
 }
 
@@ -55,18 +55,18 @@ fn default_port() -> u32 {
 }
 
 fn default_socket() -> String {
-    NAME.to_owned()
+    DEFAULT_SOCKET.to_owned()
 }
 
-fn default_answer_ms() -> u64 {
+fn default_verdict_timeout_ms() -> u64 {
     2000
 }
 
 impl ForwardConfig {
     /// For one boot of a guest, the rest as usual.
     #[must_use]
-    pub fn new(boot_token: BootToken, link: Link) -> Self {
-        Self { boot_token, link, host_port: default_port(), socket: default_socket(), answer_ms: default_answer_ms() }
+    pub fn new(boot_token: BootToken, link: HostLink) -> Self {
+        Self { boot_token, link, host_port: default_port(), socket: default_socket(), answer_ms: default_verdict_timeout_ms() }
     }
 
     /// Reads to the end and checks every value.
@@ -75,23 +75,23 @@ impl ForwardConfig {
     /// When the text is not a valid configuration.
     pub fn read(source: impl Read) -> Result<Self, ReadError> {
         let mut text = Vec::new();
-        source.take(LONGEST).read_to_end(&mut text)?;
+        source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
         let config: Self = serde_json::from_slice(&text)?;
-        let mut mistakes = Mistakes::default();
+        let mut diagnostics = Diagnostics::default();
         let name = config.socket.strip_prefix('@').unwrap_or(&config.socket);
-        mistakes.unless((1..=NAME_MAX).contains(&name.len()) && !name.contains('\0'), || {
+        diagnostics.require((1..=MAX_NAME_LEN).contains(&name.len()) && !name.contains('\0'), || {
             format!(
-                "socket is no name of an abstract socket: write {NAME}, or another of 1 to {NAME_MAX} bytes after the @"
+                "socket is no name of an abstract socket: write {DEFAULT_SOCKET}, or another of 1 to {MAX_NAME_LEN} bytes after the @"
             )
         });
-        mistakes.unless((1..=60_000).contains(&config.answer_ms), || "answer_ms must be 1 to 60000".into());
-        mistakes.finish()?;
+        diagnostics.require((1..=60_000).contains(&config.answer_ms), || "answer_ms must be 1 to 60000".into());
+        diagnostics.finish()?;
         Ok(config)
     }
 
     /// The time in which a call is answered.
     #[must_use]
-    pub fn answer_within(&self) -> Duration {
+    pub fn verdict_timeout(&self) -> Duration {
         Duration::from_millis(self.answer_ms)
     }
 }
@@ -101,13 +101,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_token_and_link_must_be_given_and_the_token_never_shows() {
+    fn applies_defaults_and_redacts_token() {
         let text = format!(r#"{{"boot_token": "{}", "link": {{"unix": {{"dir": "/x"}}}}}}"#, "a5".repeat(16));
         let config = ForwardConfig::read(text.as_bytes()).expect("valid");
-        assert_eq!(config, ForwardConfig::new(BootToken([0xa5; 16]), Link::Unix { dir: "/x".into() }));
+        assert_eq!(config, ForwardConfig::new(BootToken([0xa5; 16]), HostLink::Unix { dir: "/x".into() }));
         assert!(!format!("{config:?}").contains("a5a5"));
-        for wrong in [r#""socket": "@""#, r#""answer_ms": 0"#, r#""x": 1"#] {
-            let text = text.replacen('{', &format!("{{{wrong}, "), 1);
+        for invalid in [r#""socket": "@""#, r#""answer_ms": 0"#, r#""x": 1"#] {
+            let text = text.replacen('{', &format!("{{{invalid}, "), 1);
             assert!(ForwardConfig::read(text.as_bytes()).is_err(), "{text}");
         }
     }

@@ -15,29 +15,29 @@ use std::{env, thread};
 use nix::sys::prctl;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
-use nova_proto::syscalls::{Answer, HEAD_LEN, Plan, Question, parse_head};
+use nova_proto::syscalls::{SyscallResponse, HEADER_LEN, LaunchPlan, SyscallRequest, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-use super::socket::{SERVED, address};
+use super::socket::{ACK, abstract_address};
 use super::sys::landlock;
 use super::sys::notify::ARCH;
-use super::sys::start::{Failure, Program, Progress, enter};
+use super::sys::start::{LaunchError, Program, LaunchState, exec_filtered};
 
 /// For each word of the forwarder, which itself waits for the node.
-const DEADLINE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two looks at whether the start failed; if it did not, nobody is left to look.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Where programs are looked for without `PATH`.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Exit code when there is no such program, as shells use it.
 const NOT_FOUND: u8 = 127;
 /// Exit code when the program cannot be started, as shells use it.
-const CANNOT_START: u8 = 126;
+const CANNOT_EXECUTE: u8 = 126;
 
 /// Where the forwarder is.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct ExecOptions {
     /// Name of its abstract socket.
     pub socket: String,
     /// Its user. Any program of the guest can take the name of a socket that is free.
@@ -51,10 +51,10 @@ pub enum ExecError {
     #[error("{0:?} is no program: give its path, or a name in PATH")]
     NotFound(OsString),
     /// Something in between cannot be done.
-    #[error("cannot {what}: {source}; the program was not started")]
-    Cannot {
+    #[error("cannot {operation}: {source}; the program was not started")]
+    Setup {
         /// What.
-        what: &'static str,
+        operation: &'static str,
         /// Why.
         source: io::Error,
     },
@@ -68,13 +68,13 @@ pub enum ExecError {
     },
     /// Somebody else serves the socket.
     #[error(
-        "uid {found} serves the socket of the forwarder, whose uid is {wanted}: give another with --forwarder-uid, or stop that program"
+        "uid {found} serves the socket of the forwarder, whose uid is {expected}: give another with --forwarder-uid, or stop that program"
     )]
-    Stranger {
+    UntrustedForwarder {
         /// Who does.
         found: u32,
         /// Who should.
-        wanted: u32,
+        expected: u32,
     },
     /// The node says no.
     #[error("the node lets no program start: {0}")]
@@ -96,39 +96,39 @@ impl ExecError {
         match self {
             Self::NotFound(_) => NOT_FOUND,
             Self::Start { source, .. } if source.kind() == io::ErrorKind::NotFound => NOT_FOUND,
-            _ => CANNOT_START,
+            _ => CANNOT_EXECUTE,
         }
     }
 }
 
-fn cannot<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> ExecError {
-    move |source| ExecError::Cannot { what, source: source.into() }
+fn setup_error<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) -> ExecError {
+    move |source| ExecError::Setup { operation, source: source.into() }
 }
 
 /// Becomes `command`. Once its filters are installed, what goes wrong is printed, and the process ends.
 ///
 /// # Errors
 /// What goes wrong before; otherwise this does not return.
-pub fn exec(options: &Options, command: &[OsString]) -> Result<Infallible, ExecError> {
+pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, ExecError> {
     // A program of the same user could otherwise take this one over before it is filtered. The start of the app ends this.
-    prctl::set_dumpable(false).map_err(cannot("close the memory to others"))?;
+    prctl::set_dumpable(false).map_err(setup_error("close the memory to others"))?;
     let program = prepare(command)?;
     let mut forwarder = connect(options)?;
-    let plan = ask(&mut forwarder)?;
-    prctl::set_no_new_privs().map_err(cannot("set no_new_privs"))?;
-    limit_execution(&plan.execute)?;
-    let progress = Arc::new(Progress::new());
+    let plan = request_plan(&mut forwarder)?;
+    prctl::set_no_new_privs().map_err(setup_error("set no_new_privs"))?;
+    restrict_execution(&plan.executable_paths)?;
+    let progress = Arc::new(LaunchState::new());
     let (name, shared) = (program.path.clone(), Arc::clone(&progress));
     // Not filtered: it can still speak when this thread cannot.
-    let helper = thread::Builder::new().spawn(move || accompany(&forwarder, &shared, &name));
-    helper.map_err(cannot("start a thread"))?;
-    enter(&program, &plan.filters, &progress)
+    let helper = thread::Builder::new().spawn(move || run_helper(&forwarder, &shared, &name));
+    helper.map_err(setup_error("start a thread"))?;
+    exec_filtered(&program, &plan.filters, &progress)
 }
 
 fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
-    let text = |text: &OsStr| CString::new(text.as_bytes()).map_err(cannot("pass on an argument"));
+    let text = |text: &OsStr| CString::new(text.as_bytes()).map_err(setup_error("pass on an argument"));
     let name = command.first().cloned().unwrap_or_default();
-    let path = find(&name).ok_or(ExecError::NotFound(name))?;
+    let path = find_in_path(&name).ok_or(ExecError::NotFound(name))?;
     let variable = |(name, value): (OsString, OsString)| text(&[name, value].join(OsStr::new("=")));
     Ok(Program {
         path: text(path.as_os_str())?,
@@ -138,107 +138,107 @@ fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
 }
 
 /// As a shell finds it. After the filters are installed nothing can be looked for.
-fn find(name: &OsStr) -> Option<PathBuf> {
+fn find_in_path(name: &OsStr) -> Option<PathBuf> {
     if name.as_bytes().contains(&b'/') {
         return Some(name.into());
     }
-    let path = env::var_os("PATH").unwrap_or_else(|| PATH.into());
+    let path = env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
     let is_program = |path: &PathBuf| path.is_file() && rustix::fs::access(path, Access::EXEC_OK).is_ok();
-    env::split_paths(&path).map(|folder| folder.join(name)).find(is_program).filter(|_| !name.is_empty())
+    env::split_paths(&path).map(|dir| dir.join(name)).find(is_program).filter(|_| !name.is_empty())
 }
 
-fn connect(options: &Options) -> Result<UnixStream, ExecError> {
-    let missing = |source| ExecError::NoForwarder { socket: options.socket.clone(), source };
-    let forwarder = address(&options.socket).and_then(|address| UnixStream::connect_addr(&address)).map_err(missing)?;
-    let peer = getsockopt(&forwarder, PeerCredentials).map_err(cannot("see who the forwarder is"))?;
+fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
+    let unreachable_error = |source| ExecError::NoForwarder { socket: options.socket.clone(), source };
+    let forwarder = abstract_address(&options.socket).and_then(|address| UnixStream::connect_addr(&address)).map_err(unreachable_error)?;
+    let peer = getsockopt(&forwarder, PeerCredentials).map_err(setup_error("see who the forwarder is"))?;
     if peer.uid() != options.forwarder_uid {
-        return Err(ExecError::Stranger { found: peer.uid(), wanted: options.forwarder_uid });
+        return Err(ExecError::UntrustedForwarder { found: peer.uid(), expected: options.forwarder_uid });
     }
-    forwarder.set_read_timeout(Some(DEADLINE)).map_err(cannot("set a deadline"))?;
+    forwarder.set_read_timeout(Some(READ_TIMEOUT)).map_err(setup_error("set a deadline"))?;
     Ok(forwarder)
 }
 
-fn ask(forwarder: &mut UnixStream) -> Result<Plan, ExecError> {
-    let broken = |source| ExecError::Cannot { what: "ask the forwarder how to start", source };
-    forwarder.write_all(&Question::Start { id: 0, arch: ARCH }.encode()).map_err(broken)?;
-    match read_answer(forwarder).map_err(broken)? {
-        Answer::Plan { plan, .. } if plan.filters.is_empty() => Err(ExecError::NoPlan("its plan has no filter".into())),
-        Answer::Plan { plan, .. } => Ok(plan),
-        Answer::NoPlan { why, .. } => Err(ExecError::NoPlan(why)),
-        Answer::Verdict { .. } => Err(broken(io::ErrorKind::InvalidData.into())),
+fn request_plan(forwarder: &mut UnixStream) -> Result<LaunchPlan, ExecError> {
+    let request_error = |source| ExecError::Setup { operation: "ask the forwarder how to start", source };
+    forwarder.write_all(&SyscallRequest::Start { id: 0, arch: ARCH }.encode()).map_err(request_error)?;
+    match read_response(forwarder).map_err(request_error)? {
+        SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => Err(ExecError::NoPlan("its plan has no filter".into())),
+        SyscallResponse::Plan { plan, .. } => Ok(plan),
+        SyscallResponse::NoPlan { reason, .. } => Err(ExecError::NoPlan(reason)),
+        SyscallResponse::Verdict { .. } => Err(request_error(io::ErrorKind::InvalidData.into())),
     }
 }
 
-fn read_answer(from: &mut UnixStream) -> io::Result<Answer> {
-    let mut head = [0; HEAD_LEN];
-    from.read_exact(&mut head)?;
-    let mut message = vec![0; parse_head(head).map_err(io::Error::other)?];
-    from.read_exact(&mut message)?;
-    Answer::decode(&message).map_err(io::Error::other)
+fn read_response(stream: &mut UnixStream) -> io::Result<SyscallResponse> {
+    let mut head = [0; HEADER_LEN];
+    stream.read_exact(&mut head)?;
+    let mut message = vec![0; parse_header(head).map_err(io::Error::other)?];
+    stream.read_exact(&mut message)?;
+    SyscallResponse::decode(&message).map_err(io::Error::other)
 }
 
 /// Places that are not there cannot be executed in either. Where the plan has none, the program may execute everything, but under rules
 /// of its own it still cannot look into other processes, such as the next one that waits here for its filter.
-fn limit_execution(places: &[Vec<u8>]) -> Result<(), ExecError> {
-    let (is_limited, everywhere) = (!places.is_empty(), [b"/".to_vec()]);
-    let places = if is_limited { places } else { &everywhere[..] };
-    let open = |place: &Vec<u8>| match rustix::fs::open(place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
+    let (is_restricted, root) = (!paths.is_empty(), [b"/".to_vec()]);
+    let paths = if is_restricted { paths } else { &root[..] };
+    let open = |path: &Vec<u8>| match rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => None,
         opened => Some(opened),
     };
-    let places: Vec<OwnedFd> =
-        places.iter().filter_map(open).collect::<Result<_, _>>().map_err(cannot("open a path to execute in"))?;
-    match landlock::execute_only_in(&places) {
+    let paths: Vec<OwnedFd> =
+        paths.iter().filter_map(open).collect::<Result<_, _>>().map_err(setup_error("open a path to execute in"))?;
+    match landlock::restrict_execute(&paths) {
         // An older kernel: nobody asked for a limit.
-        Err(_) if !is_limited => Ok(()),
-        limited => limited.map_err(cannot("limit what may be executed; the guest needs Landlock (Linux 5.13)")),
+        Err(_) if !is_restricted => Ok(()),
+        result => result.map_err(setup_error("limit what may be executed; the guest needs Landlock (Linux 5.13)")),
     }
 }
 
 /// What the thread does that is not filtered. The start of the program ends it; if there is none, it ends the process.
-fn accompany(forwarder: &UnixStream, progress: &Progress, program: &CString) {
+fn run_helper(forwarder: &UnixStream, progress: &LaunchState, program: &CString) {
     let Err(error) = hand_over(forwarder, progress, program);
     eprintln!("nova-shim: {error}");
     std::process::exit(error.exit_code().into());
 }
 
-fn hand_over(forwarder: &UnixStream, progress: &Progress, program: &CString) -> Result<Infallible, ExecError> {
+fn hand_over(forwarder: &UnixStream, progress: &LaunchState, program: &CString) -> Result<Infallible, ExecError> {
     let listener = loop {
         if let Some(listener) = progress.take_listener() {
             break listener;
         }
-        check(progress, program)?;
+        check_failure(progress, program)?;
         thread::yield_now();
     };
-    send(forwarder, &listener).map_err(cannot("hand over the listener"))?;
+    send_listener(forwarder, &listener).map_err(setup_error("hand over the listener"))?;
     // The forwarder's is the only one from here on: if it dies, calls fail instead of waiting.
     drop(listener);
-    let mut word = [0];
-    let mut from = forwarder;
-    from.read_exact(&mut word).map_err(cannot("hear that calls are served"))?;
-    if word != [SERVED] {
-        return Err(cannot("hear that calls are served")(io::Error::from(io::ErrorKind::InvalidData)));
+    let mut ack = [0];
+    let mut stream = forwarder;
+    stream.read_exact(&mut ack).map_err(setup_error("hear that calls are served"))?;
+    if ack != [ACK] {
+        return Err(setup_error("hear that calls are served")(io::Error::from(io::ErrorKind::InvalidData)));
     }
-    progress.let_start();
+    progress.allow_exec();
     loop {
-        check(progress, program)?;
-        thread::sleep(LOOK);
+        check_failure(progress, program)?;
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn check(progress: &Progress, program: &CString) -> Result<(), ExecError> {
+fn check_failure(progress: &LaunchState, program: &CString) -> Result<(), ExecError> {
     match progress.failure() {
         None => Ok(()),
-        Some(Failure::Filter(source)) => Err(cannot("install the filter that the node gave")(source)),
-        Some(Failure::Start(source)) => Err(ExecError::Start { program: program.clone(), source }),
+        Some(LaunchError::Filter(source)) => Err(setup_error("install the filter that the node gave")(source)),
+        Some(LaunchError::Start(source)) => Err(ExecError::Start { program: program.clone(), source }),
     }
 }
 
-fn send(to: &UnixStream, listener: &OwnedFd) -> io::Result<()> {
+fn send_listener(stream: &UnixStream, listener: &OwnedFd) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = [listener.as_fd()];
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(to, &[IoSlice::new(&[SERVED])], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(stream, &[IoSlice::new(&[ACK])], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
 }

@@ -8,27 +8,27 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 /// Length of a page, in bytes; where the kernel's are longer, each is read in parts.
-const PAGE: u64 = 4096;
+const PAGE_SIZE: u64 = 4096;
 
 /// What was read of it so far.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct ThreadMemory {
     file: File,
     pages: BTreeMap<u64, Vec<u8>>,
 }
 
-impl Memory {
+impl ThreadMemory {
     /// That of a thread. Whose it really is shows only afterwards, in whether the call still waits.
-    pub(super) fn of(thread: u32) -> io::Result<Self> {
+    pub(super) fn open(thread: u32) -> io::Result<Self> {
         Ok(Self { file: File::open(format!("/proc/{thread}/mem"))?, pages: BTreeMap::new() })
     }
 
     /// The text at `address` up to its zero, or its first `most` bytes.
-    pub(super) fn text(&mut self, mut address: u64, most: usize) -> io::Result<Vec<u8>> {
+    pub(super) fn read_string(&mut self, mut address: u64, max_len: usize) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        while text.len() < most {
+        while text.len() < max_len {
             let rest = self.rest_of_page(address)?;
-            let part = rest.get(..most - text.len()).unwrap_or(rest);
+            let part = rest.get(..max_len - text.len()).unwrap_or(rest);
             if let Some(end) = part.iter().position(|byte| *byte == 0) {
                 text.extend_from_slice(&part[..end]);
                 return Ok(text);
@@ -40,10 +40,10 @@ impl Memory {
     }
 
     /// The numbers from `address` on up to a zero, no more than `most`.
-    pub(super) fn pointers(&mut self, address: u64, most: usize) -> io::Result<Vec<u64>> {
+    pub(super) fn read_pointers(&mut self, address: u64, max_len: usize) -> io::Result<Vec<u64>> {
         let mut pointers = Vec::new();
-        while pointers.len() < most {
-            match self.number(address.wrapping_add(8 * pointers.len() as u64))? {
+        while pointers.len() < max_len {
+            match self.read_u64(address.wrapping_add(8 * pointers.len() as u64))? {
                 0 => break,
                 pointer => pointers.push(pointer),
             }
@@ -51,24 +51,24 @@ impl Memory {
         Ok(pointers)
     }
 
-    fn number(&mut self, address: u64) -> io::Result<u64> {
+    fn read_u64(&mut self, address: u64) -> io::Result<u64> {
         let mut bytes = [0; 8];
-        for (at, byte) in (0..).zip(&mut bytes) {
-            *byte = self.rest_of_page(address.wrapping_add(at))?.first().copied().unwrap_or_default();
+        for (offset, byte) in (0..).zip(&mut bytes) {
+            *byte = self.rest_of_page(address.wrapping_add(offset))?.first().copied().unwrap_or_default();
         }
         Ok(u64::from_ne_bytes(bytes))
     }
 
     /// At least one byte.
     fn rest_of_page(&mut self, address: u64) -> io::Result<&[u8]> {
-        let start = address - address % PAGE;
-        if let Entry::Vacant(place) = self.pages.entry(start) {
-            let mut page = vec![0; PAGE as usize];
+        let start = address - address % PAGE_SIZE;
+        if let Entry::Vacant(entry) = self.pages.entry(start) {
+            let mut page = vec![0; PAGE_SIZE as usize];
             let read = self.file.read_at(&mut page, start)?;
             page.truncate(read);
-            place.insert(page);
+            entry.insert(page);
         }
-        let rest = self.pages.get(&start).and_then(|page| page.get((address % PAGE) as usize..));
+        let rest = self.pages.get(&start).and_then(|page| page.get((address % PAGE_SIZE) as usize..));
         rest.filter(|rest| !rest.is_empty()).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
@@ -77,35 +77,35 @@ impl Memory {
 mod tests {
     use super::*;
 
-    fn own() -> Memory {
-        Memory::of(std::process::id()).expect("our own memory")
+    fn own_memory() -> ThreadMemory {
+        ThreadMemory::open(std::process::id()).expect("our own memory")
     }
 
     #[test]
-    fn texts_end_at_their_zero_at_the_limit_or_with_an_error() {
-        let mut long = vec![b'x'; 3 * PAGE as usize];
+    fn reads_bounded_strings() {
+        let mut long = vec![b'x'; 3 * PAGE_SIZE as usize];
         long.push(0);
         let address = long.as_ptr() as u64;
-        assert_eq!(own().text(address, usize::MAX).expect("read"), long[..long.len() - 1]);
-        assert_eq!(own().text(address, 5000).expect("read"), long[..5000]);
-        let odd = b"\xff\xc3(\0rest";
-        assert_eq!(own().text(odd.as_ptr() as u64, 100).expect("read"), b"\xff\xc3(");
-        for nowhere in [0, 1, u64::MAX, u64::MAX - 4096] {
-            assert!(own().text(nowhere, 10).is_err(), "{nowhere:x}");
+        assert_eq!(own_memory().read_string(address, usize::MAX).expect("read"), long[..long.len() - 1]);
+        assert_eq!(own_memory().read_string(address, 5000).expect("read"), long[..5000]);
+        let non_utf8 = b"\xff\xc3(\0rest";
+        assert_eq!(own_memory().read_string(non_utf8.as_ptr() as u64, 100).expect("read"), b"\xff\xc3(");
+        for unmapped in [0, 1, u64::MAX, u64::MAX - 4096] {
+            assert!(own_memory().read_string(unmapped, 10).is_err(), "{unmapped:x}");
         }
     }
 
     #[test]
-    fn what_was_read_once_does_not_change() {
+    fn caches_pages_after_first_read() {
         let mut text = *b"/usr/bin/true\0";
         let address = std::hint::black_box(text.as_mut_ptr()) as u64;
-        let mut memory = own();
-        assert_eq!(memory.text(address, 100).expect("read"), b"/usr/bin/true");
+        let mut memory = own_memory();
+        assert_eq!(memory.read_string(address, 100).expect("read"), b"/usr/bin/true");
         text.copy_from_slice(b"/tmp/evil/evil");
         std::hint::black_box(&mut text);
-        assert_eq!(memory.text(address, 100).expect("read"), b"/usr/bin/true");
+        assert_eq!(memory.read_string(address, 100).expect("read"), b"/usr/bin/true");
         let list = [address, address + 5, 0, 7];
-        assert_eq!(own().pointers(list.as_ptr() as u64, 10).expect("read"), [address, address + 5]);
-        assert_eq!(own().pointers(list.as_ptr() as u64, 1).expect("read"), [address]);
+        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 10).expect("read"), [address, address + 5]);
+        assert_eq!(own_memory().read_pointers(list.as_ptr() as u64, 1).expect("read"), [address]);
     }
 }

@@ -1,19 +1,19 @@
 //! Calls that fail here whatever the node says. The kernel's filter and the node refuse them too.
 
-use nova_proto::syscalls::never::{self, ABSENT, REFUSED, X32};
+use nova_proto::syscalls::never::{self, ENOSYS, EPERM, X32};
 
-use super::sys::notify::{ARCH, Waiting};
+use super::sys::notify::{ARCH, Notification};
 
 /// The error that a call fails with if it is never allowed.
-pub(super) fn refusal(call: &Waiting) -> Option<u16> {
+pub(super) fn forced_errno(call: &Notification) -> Option<u16> {
     // No number of an architecture of ours is so high: x32 calls have the architecture of all others.
     let is_foreign = call.arch != ARCH || call.number >= X32;
-    if is_foreign { Some(ABSENT) } else { never::refusal(call.arch, call.number, &call.registers) }
+    if is_foreign { Some(ENOSYS) } else { never::denial_errno(call.arch, call.number, &call.registers) }
 }
 
 /// An error's number as answers carry it.
 pub(super) fn errno(number: i32) -> u16 {
-    u16::try_from(number).unwrap_or(REFUSED)
+    u16::try_from(number).unwrap_or(EPERM)
 }
 
 #[cfg(test)]
@@ -22,28 +22,28 @@ mod tests {
 
     use super::*;
 
-    fn refused(arch: u32, number: c_long, registers: [u64; 6]) -> Option<u16> {
+    fn errno_for(arch: u32, number: c_long, registers: [u64; 6]) -> Option<u16> {
         let number = u32::try_from(number).expect("a number");
-        refusal(&Waiting { id: 1, thread: 1, arch, number, registers })
+        forced_errno(&Notification { id: 1, thread: 1, arch, number, registers })
     }
 
     #[test]
-    fn some_calls_are_refused_whatever_the_node_says() {
-        let none = [0; 6];
+    fn denies_forbidden_syscalls_locally() {
+        let no_args = [0; 6];
         for number in [libc::SYS_mount, libc::SYS_bpf, libc::SYS_io_uring_setup, libc::SYS_ptrace] {
-            assert_eq!(refused(ARCH, number, none), Some(1), "{number}");
+            assert_eq!(errno_for(ARCH, number, no_args), Some(1), "{number}");
         }
-        assert_eq!(refused(ARCH, libc::SYS_clone3, none), Some(38), "so that clone is used, whose flags can be seen");
+        assert_eq!(errno_for(ARCH, libc::SYS_clone3, no_args), Some(38), "so that clone is used, whose flags can be seen");
         for (number, registers) in [
             (libc::SYS_clone, [0x1000_0000, 0, 0, 0, 0, 0]),
             (libc::SYS_seccomp, [1, 8 | 32, 0, 0, 0, 0]),
             (libc::SYS_socket, [40, 1, 0, 0, 0, 0]),
         ] {
-            assert_eq!(refused(ARCH, number, registers), Some(1), "{number}");
-            assert_eq!(refused(ARCH, number, none), None, "{number}: the node decides");
+            assert_eq!(errno_for(ARCH, number, registers), Some(1), "{number}");
+            assert_eq!(errno_for(ARCH, number, no_args), None, "{number}: the node decides");
         }
-        assert_eq!(refused(0x4000_0003, libc::SYS_getpid, none), Some(38), "another architecture");
-        assert_eq!(refused(ARCH, libc::SYS_getpid | 0x4000_0000, none), Some(38), "x32");
-        assert_eq!(refused(ARCH, libc::SYS_execve, none), None);
+        assert_eq!(errno_for(0x4000_0003, libc::SYS_getpid, no_args), Some(38), "another architecture");
+        assert_eq!(errno_for(ARCH, libc::SYS_getpid | 0x4000_0000, no_args), Some(38), "x32");
+        assert_eq!(errno_for(ARCH, libc::SYS_execve, no_args), None);
     }
 }

@@ -4,17 +4,17 @@ use tokio::net::UnixStream;
 
 /// Whether it can write files of root, now or as soon as it changes its user back. So it is said of whoever cannot be looked at, too.
 pub(super) fn is_privileged(app: &UnixStream) -> bool {
-    let process = app.peer_cred().ok().and_then(|peer| peer.pid());
-    let status = process.and_then(|process| std::fs::read_to_string(format!("/proc/{process}/status")).ok());
-    status.is_none_or(|status| !is_ordinary(&status))
+    let pid = app.peer_cred().ok().and_then(|peer| peer.pid());
+    let status = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
+    status.is_none_or(|status| !is_unprivileged(&status))
 }
 
 /// None of its users is root, and it has no capability.
-fn is_ordinary(status: &str) -> bool {
+fn is_unprivileged(status: &str) -> bool {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-    let is_no_root = |users: &str| users.split_whitespace().all(|user| user != "0");
-    let has_none = |capabilities: &str| capabilities.trim().bytes().all(|digit| digit == b'0');
-    field("Uid:").is_some_and(is_no_root) && field("CapPrm:").is_some_and(has_none)
+    let is_non_root = |uids: &str| uids.split_whitespace().all(|uid| uid != "0");
+    let is_empty_set = |capabilities: &str| capabilities.trim().bytes().all(|digit| digit == b'0');
+    field("Uid:").is_some_and(is_non_root) && field("CapPrm:").is_some_and(is_empty_set)
 }
 
 #[cfg(test)]
@@ -22,16 +22,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_user_without_any_privilege_cannot_write_files_of_root() {
-        for (users, capabilities, wanted) in [
+    fn detects_root_uids_and_capabilities() {
+        for (uids, capabilities, expected) in [
             ("1000\t1000\t1000\t1000", "0000000000000000", true),
             ("0\t0\t0\t0", "0000000000000000", false),
             ("1000\t1000\t0\t1000", "0000000000000000", false),
             ("1000\t1000\t1000\t1000", "0000000000000002", false),
         ] {
-            let status = format!("Name:\tapp\nUid:\t{users}\nGid:\t0\t0\t0\t0\nCapPrm:\t{capabilities}\nSeccomp:\t0\n");
-            assert_eq!(is_ordinary(&status), wanted, "{status}");
+            let status = format!("Name:\tapp\nUid:\t{uids}\nGid:\t0\t0\t0\t0\nCapPrm:\t{capabilities}\nSeccomp:\t0\n");
+            assert_eq!(is_unprivileged(&status), expected, "{status}");
         }
-        assert!(!is_ordinary(""), "nothing is known of it");
+        assert!(!is_unprivileged(""), "nothing is known of it");
     }
 }

@@ -12,15 +12,15 @@ use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr,
 use rustix::thread::CapabilitySet;
 
 /// The right to search a folder or to execute a file, for owner, group and others.
-const EVERYBODY: u32 = 0o111;
+const ALL_EXECUTE: u32 = 0o111;
 
 /// Whether the thread with this folder in `/proc` may neither search nor execute `file`, which the path `link` leads to.
-pub(super) fn is_closed(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
-    let Some(stat) = fstat(file).ok().filter(|stat| stat.st_mode & EVERYBODY != EVERYBODY) else { return false };
+pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
+    let Some(stat) = fstat(file).ok().filter(|stat| stat.st_mode & ALL_EXECUTE != ALL_EXECUTE) else { return false };
     // Both let in more than the mode says.
     let has_acl = getxattr(link, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
-    let is_of_proc = fstatfs(file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC);
-    !has_acl && !is_of_proc && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
+    let is_procfs = fstatfs(file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC);
+    !has_acl && !is_procfs && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
 }
 
 /// Reads `status` in a thread's procfs directory.
@@ -45,14 +45,14 @@ fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
     }
     // The last of the four ids is the one for files.
     let (user, group) = (field("Uid:")?.last()?, field("Gid:")?.last()?);
-    let right = if user.parse() == Ok(file.st_uid) {
+    let bit = if user.parse() == Ok(file.st_uid) {
         Mode::XUSR
     } else if field("Groups:")?.chain([group]).any(|group| group.parse() == Ok(file.st_gid)) {
         Mode::XGRP
     } else {
         Mode::XOTH
     };
-    Some(Mode::from_raw_mode(file.st_mode).contains(right))
+    Some(Mode::from_raw_mode(file.st_mode).contains(bit))
 }
 
 #[cfg(test)]
@@ -60,15 +60,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_class_that_a_thread_is_in_decides_unless_it_has_a_capability() {
+    fn checks_first_matching_mode_class() {
         let status = |capabilities| {
             format!("Uid:\t1\t1\t1\t10\nGid:\t2\t2\t2\t20\nGroups:\t30 31 \nCapEff:\t{capabilities:016x}\n")
         };
         let mut file = rustix::fs::stat("/").expect("there");
-        for (owner, group, right) in [(10, 20, 0o100), (0, 20, 0o010), (0, 31, 0o010), (1, 2, 0o001)] {
-            (file.st_uid, file.st_gid, file.st_mode) = (owner, group, right);
+        for (owner, group, bit) in [(10, 20, 0o100), (0, 20, 0o010), (0, 31, 0o010), (1, 2, 0o001)] {
+            (file.st_uid, file.st_gid, file.st_mode) = (owner, group, bit);
             assert_eq!(mode_allows(&status(0), &file), Some(true), "{owner}:{group}");
-            file.st_mode = 0o777 & !right;
+            file.st_mode = 0o777 & !bit;
             assert_eq!(mode_allows(&status(0), &file), Some(false), "{owner}:{group}");
             assert_eq!(mode_allows(&status(2), &file), Some(true), "{owner}:{group}");
         }

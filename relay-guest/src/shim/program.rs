@@ -6,23 +6,23 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use nix::libc::{self, c_long};
-use nova_proto::syscalls::{ARGUMENT_BYTES_MAX, ARGUMENTS_MAX, FILES_MAX, TEXT_MAX, TRUNCATED, truncate_arguments};
+use nova_proto::syscalls::{MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_TEXT_LEN, TRUNCATED, truncate_arguments};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 
 use super::elf;
-use super::memory::Memory;
-use super::path::{CURRENT, View, own_link};
-use super::sys::notify::Waiting;
+use super::memory::ThreadMemory;
+use super::path::{AT_FDCWD, ThreadFsView, proc_fd_path};
+use super::sys::notify::Notification;
 
 /// What the kernel reads of a file to see how to start it.
-const FIRST_BYTES: usize = 256;
+const BINPRM_BUF_SIZE: usize = 256;
 /// Any right to execute.
 const EXECUTABLE: u32 = 0o111;
 
 /// What a call names, before its files are read.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct ResolvedExec {
     /// The program and its interpreters: path in the app's root, and the file if it can be read.
     pub(super) files: Vec<(Vec<u8>, Option<File>)>,
     /// As many as are told.
@@ -32,24 +32,24 @@ pub(super) struct Found {
 }
 
 /// The registers that matter.
-struct Named {
-    folder: i32,
+struct ExecArgs {
+    dir: i32,
     path: u64,
     arguments: u64,
     flags: i32,
 }
 
 /// Whether a call starts a program.
-pub(super) fn is_start(call: &Waiting) -> bool {
-    named(call).is_some()
+pub(super) fn is_exec(call: &Notification) -> bool {
+    exec_args(call).is_some()
 }
 
-fn named(call: &Waiting) -> Option<Named> {
+fn exec_args(call: &Notification) -> Option<ExecArgs> {
     let [first, second, third, _, fifth, _] = call.registers;
     match c_long::from(call.number) {
-        libc::SYS_execve => Some(Named { folder: CURRENT, path: first, arguments: second, flags: 0 }),
+        libc::SYS_execve => Some(ExecArgs { dir: AT_FDCWD, path: first, arguments: second, flags: 0 }),
         libc::SYS_execveat => {
-            Some(Named { folder: low_half(first), path: second, arguments: third, flags: low_half(fifth) })
+            Some(ExecArgs { dir: low_half(first), path: second, arguments: third, flags: low_half(fifth) })
         }
         _ => None,
     }
@@ -64,34 +64,34 @@ fn low_half(register: u64) -> i32 {
 ///
 /// # Errors
 /// What the kernel would say: there is no such file, or it cannot be executed.
-pub(super) fn find(call: &Waiting) -> Result<Found, Errno> {
-    let named = named(call).ok_or(Errno::NOSYS)?;
-    let mut memory = Memory::of(call.thread).map_err(|_| Errno::PERM)?;
-    let path = memory.text(named.path, TEXT_MAX).map_err(|_| Errno::FAULT)?;
-    let arguments = arguments(&mut memory, named.arguments).map_err(|_| Errno::FAULT)?;
-    let view = View::of(call.thread)?;
+pub(super) fn resolve(call: &Notification) -> Result<ResolvedExec, Errno> {
+    let args = exec_args(call).ok_or(Errno::NOSYS)?;
+    let mut memory = ThreadMemory::open(call.thread).map_err(|_| Errno::PERM)?;
+    let path = memory.read_string(args.path, MAX_TEXT_LEN).map_err(|_| Errno::FAULT)?;
+    let arguments = read_arguments(&mut memory, args.arguments).map_err(|_| Errno::FAULT)?;
+    let view = ThreadFsView::for_thread(call.thread)?;
     let mut next = match path.as_slice() {
-        [] if named.flags & libc::AT_EMPTY_PATH != 0 => view.descriptor(named.folder)?,
+        [] if args.flags & libc::AT_EMPTY_PATH != 0 => view.descriptor(args.dir)?,
         [] => return Err(Errno::NOENT),
-        path if path.len() == TEXT_MAX => return Err(Errno::NAMETOOLONG),
-        path => view.open(named.folder, path, named.flags & libc::AT_SYMLINK_NOFOLLOW == 0)?,
+        path if path.len() == MAX_TEXT_LEN => return Err(Errno::NAMETOOLONG),
+        path => view.open(args.dir, path, args.flags & libc::AT_SYMLINK_NOFOLLOW == 0)?,
     };
     let mut files = Vec::new();
-    while files.len() < FILES_MAX {
-        if view.is_closed(&next) {
+    while files.len() < MAX_FILES {
+        if view.is_exec_denied(&next) {
             return Err(Errno::ACCESS);
         }
         let file = open_program(&next)?;
-        let interpreter = file.as_ref().and_then(|file| interpreter(file).ok().flatten());
-        files.push((view.name_of(&next), file));
+        let interpreter = file.as_ref().and_then(|file| read_interpreter(file).ok().flatten());
+        files.push((view.path_of(&next), file));
         match interpreter {
-            Some(path) => next = view.open(CURRENT, &path, true)?,
+            Some(path) => next = view.open(AT_FDCWD, &path, true)?,
             None => {
-                let named = files.last().and_then(|(_, file)| elf::loader(file.as_ref()?));
+                let loader_path = files.last().and_then(|(_, file)| elf::loader(file.as_ref()?));
                 // Where it is missing, the kernel says so.
-                let loader = named.and_then(|path| view.open(CURRENT, &path, true).ok());
-                let loader = loader.map(|loader| view.name_of(&loader)).unwrap_or_default();
-                return Ok(Found { files, arguments, loader });
+                let loader = loader_path.and_then(|path| view.open(AT_FDCWD, &path, true).ok());
+                let loader = loader.map(|loader| view.path_of(&loader)).unwrap_or_default();
+                return Ok(ResolvedExec { files, arguments, loader });
             }
         }
     }
@@ -99,18 +99,18 @@ pub(super) fn find(call: &Waiting) -> Result<Found, Errno> {
 }
 
 /// Reads the argument vector, truncated to the limits of the protocol.
-fn arguments(memory: &mut Memory, list: u64) -> io::Result<Vec<Vec<u8>>> {
+fn read_arguments(memory: &mut ThreadMemory, list: u64) -> io::Result<Vec<Vec<u8>>> {
     if list == 0 {
         return Ok(Vec::new());
     }
-    let pointers = memory.pointers(list, ARGUMENTS_MAX + 1)?;
-    let read = |pointer| memory.text(pointer, ARGUMENT_BYTES_MAX + 1);
+    let pointers = memory.read_pointers(list, MAX_ARGUMENTS + 1)?;
+    let read = |pointer| memory.read_string(pointer, MAX_ARGUMENT_BYTES + 1);
     let mut arguments = pointers.into_iter().map(read).collect::<io::Result<Vec<_>>>()?;
-    if arguments.len() > ARGUMENTS_MAX {
-        arguments.truncate(ARGUMENTS_MAX - 1);
+    if arguments.len() > MAX_ARGUMENTS {
+        arguments.truncate(MAX_ARGUMENTS - 1);
         arguments.push(TRUNCATED.to_vec());
     }
-    truncate_arguments(&mut arguments, ARGUMENT_BYTES_MAX);
+    truncate_arguments(&mut arguments, MAX_ARGUMENT_BYTES);
     Ok(arguments)
 }
 
@@ -122,26 +122,26 @@ fn open_program(found: &OwnedFd) -> Result<Option<File>, Errno> {
         return Err(Errno::ACCESS);
     }
     // Without blocking: the app may hold a lease on its file.
-    Ok(OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(own_link(found)).ok())
+    Ok(OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(proc_fd_path(found)).ok())
 }
 
 /// The interpreter that a file's `#!` line names.
-fn interpreter(file: &File) -> io::Result<Option<Vec<u8>>> {
-    let length = usize::try_from(file.metadata()?.size()).map_or(FIRST_BYTES, |size| size.min(FIRST_BYTES));
-    let mut bytes = [0; FIRST_BYTES];
+fn read_interpreter(file: &File) -> io::Result<Option<Vec<u8>>> {
+    let length = usize::try_from(file.metadata()?.size()).map_or(BINPRM_BUF_SIZE, |size| size.min(BINPRM_BUF_SIZE));
+    let mut bytes = [0; BINPRM_BUF_SIZE];
     let read = file.read_at(&mut bytes[..length], 0)?;
-    Ok(named_interpreter(&bytes[..read]))
+    Ok(parse_shebang(&bytes[..read]))
 }
 
 /// As the kernel reads the line: blanks round the name do not count, and what is cut off by the end of its buffer is none.
-fn named_interpreter(first_bytes: &[u8]) -> Option<Vec<u8>> {
+fn parse_shebang(first_bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = first_bytes.strip_prefix(b"#!")?;
-    let is_cut = first_bytes.len() == FIRST_BYTES && !rest.contains(&b'\n');
+    let is_truncated = first_bytes.len() == BINPRM_BUF_SIZE && !rest.contains(&b'\n');
     let line = rest.split(|byte| *byte == b'\n').next()?;
     // Not `trim_ascii_start`: for the kernel, a carriage return or form feed is part of the name.
     let name = &line[line.iter().position(|byte| !matches!(byte, b' ' | b'\t'))?..];
     let end = name.iter().position(|byte| matches!(byte, b' ' | b'\t' | 0));
-    if is_cut && end.is_none() {
+    if is_truncated && end.is_none() {
         return None;
     }
     Some(name[..end.unwrap_or(name.len())].to_vec()).filter(|name| !name.is_empty())
@@ -154,18 +154,18 @@ mod tests {
 
     use super::*;
 
-    fn execve(path: &[u8], arguments: &[&[u8]]) -> Result<Found, Errno> {
+    fn execve(path: &[u8], arguments: &[&[u8]]) -> Result<ResolvedExec, Errno> {
         let path = CString::new(path).expect("no zero");
         let arguments: Vec<CString> = arguments.iter().map(|text| CString::new(*text).expect("no zero")).collect();
         let list: Vec<u64> = arguments.iter().map(|text| text.as_ptr() as u64).chain([0]).collect();
         let registers = [path.as_ptr() as u64, list.as_ptr() as u64, 0, 0, 0, 0];
         let number = u32::try_from(libc::SYS_execve).expect("a number");
-        find(&Waiting { id: 1, thread: std::process::id(), arch: 0, number, registers })
+        resolve(&Notification { id: 1, thread: std::process::id(), arch: 0, number, registers })
     }
 
     #[test]
-    fn the_interpreter_is_what_the_kernel_takes_for_it() {
-        for (text, wanted) in [
+    fn parses_shebang_like_kernel() {
+        for (text, expected) in [
             ("#!/bin/sh\nrest", Some("/bin/sh")),
             ("#! \t/bin/sh -e x\n", Some("/bin/sh")),
             ("#!interp", Some("interp")),
@@ -176,20 +176,20 @@ mod tests {
             ("\x7fELF", None),
             ("", None),
         ] {
-            let found = named_interpreter(text.as_bytes()).map(|name| String::from_utf8(name).expect("text"));
-            assert_eq!(found.as_deref(), wanted, "{text:?}");
+            let found = parse_shebang(text.as_bytes()).map(|name| String::from_utf8(name).expect("text"));
+            assert_eq!(found.as_deref(), expected, "{text:?}");
         }
         let long = format!("#!/{}", "x".repeat(300));
-        assert_eq!(named_interpreter(&long.as_bytes()[..FIRST_BYTES]), None, "cut off");
+        assert_eq!(parse_shebang(&long.as_bytes()[..BINPRM_BUF_SIZE]), None, "cut off");
     }
 
     #[test]
-    fn a_script_is_told_with_its_interpreters_and_a_loop_of_them_is_refused() {
+    fn resolves_interpreter_chain() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = |name: &str| dir.path().join(name).into_os_string().into_encoded_bytes();
         let write = |name: &str, text: String| {
-            let made = OpenOptions::new().write(true).create_new(true).mode(0o755).open(dir.path().join(name));
-            made.and_then(|file| file.write_all_at(text.as_bytes(), 0)).expect("written");
+            let created = OpenOptions::new().write(true).create_new(true).mode(0o755).open(dir.path().join(name));
+            created.and_then(|file| file.write_all_at(text.as_bytes(), 0)).expect("written");
         };
         write("inner", "#!/bin/sh\n".into());
         write("outer", format!("#!{}/inner x\n", dir.path().display()));
@@ -204,18 +204,18 @@ mod tests {
     }
 
     #[test]
-    fn execveat_begins_at_its_folder_and_follows_no_last_link_if_told_so() {
+    fn honors_execveat_dirfd_and_nofollow() {
         let dir = tempfile::tempdir().expect("a folder");
         let real = dir.path().canonicalize().expect("a path");
         std::fs::copy("/bin/true", real.join("run")).expect("copied");
         std::os::unix::fs::symlink("run", real.join("link")).expect("a link");
-        let folder = File::open(&real).expect("open");
+        let dir = File::open(&real).expect("open");
         let number = u32::try_from(libc::SYS_execveat).expect("a number");
         let execveat = |name: &CStr, flags: i32| {
             // The kernel does not look at the upper half.
-            let folder = u64::from(folder.as_raw_fd().cast_unsigned()) | 1 << 40;
-            let registers = [folder, name.as_ptr() as u64, 0, 0, u64::from(flags.cast_unsigned()), 0];
-            find(&Waiting { id: 1, thread: std::process::id(), arch: 0, number, registers })
+            let dir = u64::from(dir.as_raw_fd().cast_unsigned()) | 1 << 40;
+            let registers = [dir, name.as_ptr() as u64, 0, 0, u64::from(flags.cast_unsigned()), 0];
+            resolve(&Notification { id: 1, thread: std::process::id(), arch: 0, number, registers })
         };
         let run = real.join("run").into_os_string().into_encoded_bytes();
         for name in [c"run", c"link"] {
@@ -226,17 +226,17 @@ mod tests {
 
     #[test]
     fn marks_truncated_and_omitted_arguments() {
-        let long = vec![b'x'; 2 * ARGUMENT_BYTES_MAX];
+        let long = vec![b'x'; 2 * MAX_ARGUMENT_BYTES];
         let found = execve(b"/bin/sh", &[&long, b"-c", b"id"]).expect("found").arguments;
         assert!(found[0].starts_with(b"xxx") && found[0].ends_with(TRUNCATED));
         assert_eq!(found[1..], [b"-c", b"id"]);
-        assert_eq!(found.concat().len(), ARGUMENT_BYTES_MAX);
-        let found = execve(b"/bin/sh", &[&b"x"[..]; ARGUMENTS_MAX + 1]).expect("found").arguments;
-        assert_eq!((found.len(), found[ARGUMENTS_MAX - 1].as_slice()), (ARGUMENTS_MAX, TRUNCATED));
+        assert_eq!(found.concat().len(), MAX_ARGUMENT_BYTES);
+        let found = execve(b"/bin/sh", &[&b"x"[..]; MAX_ARGUMENTS + 1]).expect("found").arguments;
+        assert_eq!((found.len(), found[MAX_ARGUMENTS - 1].as_slice()), (MAX_ARGUMENTS, TRUNCATED));
     }
 
     #[test]
-    fn what_cannot_be_executed_is_not_opened() {
+    fn rejects_non_executable_paths() {
         let long = "x".repeat(5000);
         for (path, error) in [
             ("/dev/null", Errno::ACCESS),

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use nova_proto::hello::{HEAD_LEN, Hello, Kind, parse_head};
+use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
-use nova_relay::config::{Dependency, Ingress, Link};
-use nova_relay::handover::Handed;
+use nova_relay::config::{Dependency, IngressTarget, HostLink};
+use nova_relay::handover::RelayFds;
 use nova_relay::relay::config::RelayConfig;
 use tempfile::TempDir;
 
@@ -23,11 +23,11 @@ pub(crate) use free_port::free_port;
 
 pub(crate) const TOKEN: [u8; 16] = [0xa5; 16];
 /// Nothing in these tests takes longer, except on a machine that is stuck: the relay itself waits up to 20 s for an app.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const FIN: &[u8] = &[1, 0, 0];
 pub(crate) const RST: &[u8] = &[2, 0, 0];
 
-pub(crate) fn data(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn data_record(bytes: &[u8]) -> Vec<u8> {
     let len = u16::try_from(bytes.len()).expect("short").to_be_bytes();
     [&[0, len[0], len[1]], bytes].concat()
 }
@@ -40,7 +40,7 @@ pub(crate) struct Host {
 
 impl Host {
     /// The host's end of a guest that somebody else starts.
-    pub(crate) fn at(path: &Path) -> Self {
+    pub(crate) fn bind(path: &Path) -> Self {
         Self { listener: UnixListener::bind(path).expect("bind"), presences: Vec::new() }
     }
 
@@ -48,9 +48,9 @@ impl Host {
     pub(crate) fn accept(&mut self) -> (Hello, UnixStream) {
         loop {
             let (mut stream, _) = self.listener.accept().expect("accept");
-            stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+            stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
             let hello = read_hello(&mut stream);
-            if hello.kind != Kind::Presence {
+            if hello.kind != HelloKind::Presence {
                 return (hello, stream);
             }
             self.presences.push(stream);
@@ -60,7 +60,7 @@ impl Host {
     /// The next connection, whatever it is, as bytes.
     pub(crate) fn accept_bytes(&mut self, len: usize) -> (Vec<u8>, UnixStream) {
         let (mut stream, _) = self.listener.accept().expect("accept");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
         let mut bytes = vec![0; len];
         stream.read_exact(&mut bytes).expect("hello");
         (bytes, stream)
@@ -72,9 +72,9 @@ impl Host {
 }
 
 fn read_hello(stream: &mut UnixStream) -> Hello {
-    let mut head = [0; HEAD_LEN];
+    let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).expect("head");
-    let head = parse_head(&head).expect("valid head");
+    let head = parse_header(&head).expect("valid head");
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).expect("target");
     head.with_target(&target).expect("valid target")
@@ -83,7 +83,7 @@ fn read_hello(stream: &mut UnixStream) -> Hello {
 pub(crate) struct Guest {
     pub(crate) config: RelayConfig,
     /// What nova-init would have made.
-    pub(crate) handed: Handed,
+    pub(crate) fds: RelayFds,
     /// The app's listener, declared as ingress.
     pub(crate) app: TcpListener,
     /// Whether the relay has no more rights than in a guest, also where the test is root.
@@ -94,18 +94,18 @@ pub(crate) struct Guest {
 
 impl Guest {
     /// Nothing runs yet. `change` may alter the configuration.
-    pub(crate) fn new(framed: bool, change: impl FnOnce(&mut RelayConfig)) -> Self {
+    pub(crate) fn new(framed: bool, configure: impl FnOnce(&mut RelayConfig)) -> Self {
         let dir = tempfile::tempdir().expect("dir");
         let app = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
         let app_port = app.local_addr().expect("address").port();
         let mut config = RelayConfig {
             boot_token: BootToken(TOKEN),
-            link: Link::Unix { dir: dir.path().to_owned() },
+            link: HostLink::Unix { dir: dir.path().to_owned() },
             host_ports: vec![15001],
             guest_port: 15080,
             framed,
             proxy_port: free_port(),
-            ingress: vec![Ingress::Tcp(app_port), Ingress::Socket("app.sock".into())],
+            ingress: vec![IngressTarget::Tcp(app_port), IngressTarget::Socket("app.sock".into())],
             socket_dir: dir.path().to_owned(),
             dependencies: vec![Dependency {
                 host: "db.t.nova".into(),
@@ -118,12 +118,12 @@ impl Guest {
             ping_from: None,
             workload_ip: None,
         };
-        change(&mut config);
-        Self { config, handed: Handed::default(), app, is_confined: false, dir, relay: None }
+        configure(&mut config);
+        Self { config, fds: RelayFds::default(), app, is_confined: false, dir, relay: None }
     }
 
     pub(crate) fn host(&self, port: u32) -> Host {
-        Host::at(&self.path(&format!("host_{port}")))
+        Host::bind(&self.path(&format!("host_{port}")))
     }
 
     /// Starts the relay and waits until it says that it is ready.
@@ -136,27 +136,27 @@ impl Guest {
     }
 
     /// Runs a relay that does not start to its end.
-    pub(crate) fn fail(&self) -> Output {
+    pub(crate) fn run_to_failure(&self) -> Output {
         self.spawn(Stdio::piped()).wait_with_output().expect("output")
     }
 
-    fn spawn(&self, errors: Stdio) -> Child {
-        let (ours, its) = UnixStream::pair().expect("a pair");
+    fn spawn(&self, stderr: Stdio) -> Child {
+        let (parent_end, child_end) = UnixStream::pair().expect("a pair");
         let program = env!("CARGO_BIN_EXE_nova-relay");
         let mut command = Command::new(if self.is_confined { env!("CARGO_BIN_EXE_nova-init") } else { program });
         if self.is_confined {
             command.args(["exec", "--", program]);
         }
         let relay = command
-            .stdin(OwnedFd::from(its))
+            .stdin(OwnedFd::from(child_end))
             .stdout(Stdio::piped())
-            .stderr(errors)
+            .stderr(stderr)
             .spawn()
             .expect("the relay must start");
         // It holds the relay's end too.
         drop(command);
-        let text = serde_json::to_vec(&self.config).expect("json");
-        self.handed.send(ours, &text).expect("configuration");
+        let config_json = serde_json::to_vec(&self.config).expect("json");
+        self.fds.send(parent_end, &config_json).expect("configuration");
         relay
     }
 
@@ -177,19 +177,19 @@ impl Guest {
 
     pub(crate) fn dial_app_side(&self, ip: Ipv4Addr, port: u16) -> TcpStream {
         let stream = TcpStream::connect((ip, port)).expect("the relay listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
         stream
     }
 
     /// The host dials the guest.
     pub(crate) fn dial(&self) -> UnixStream {
         let stream = UnixStream::connect(self.path("guest_15080")).expect("the relay listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
         stream
     }
 
     /// The host dials a target and gets a status.
-    pub(crate) fn dial_target(&self, kind: Kind, target: &str, token: [u8; 16]) -> (u8, UnixStream) {
+    pub(crate) fn dial_target(&self, kind: HelloKind, target: &str, token: [u8; 16]) -> (u8, UnixStream) {
         let mut stream = self.dial();
         let hello = Hello { kind, framed: self.config.framed, token, target: target.into() };
         stream.write_all(&hello.encode().expect("valid")).expect("hello");
@@ -204,10 +204,10 @@ impl Guest {
 
     /// A whole connection host to app: both ends.
     pub(crate) fn ingress(&self) -> (UnixStream, TcpStream) {
-        let (status, host) = self.dial_target(Kind::Tcp, &self.app_port().to_string(), TOKEN);
+        let (status, host) = self.dial_target(HelloKind::Tcp, &self.app_port().to_string(), TOKEN);
         assert_eq!(status, 0);
         let (app, _) = self.app.accept().expect("accept");
-        app.set_read_timeout(Some(PATIENCE)).expect("timeout");
+        app.set_read_timeout(Some(TIMEOUT)).expect("timeout");
         (host, app)
     }
 
@@ -245,13 +245,13 @@ pub(crate) fn test_name() -> String {
 }
 
 /// Polls until `probe` gives a value.
-pub(crate) fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

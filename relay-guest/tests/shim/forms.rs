@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use super::app::App;
-use super::world::{World, own_program};
-use super::{EPERM, copy_program, node, starts, write_script};
+use super::world::{Fixture, test_binary};
+use super::{EPERM, copy_program, node, exec_targets, write_script};
 
 /// Where the dynamic loader may be, by architecture.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
@@ -17,52 +17,52 @@ fn loader() -> &'static str {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_relative_path_and_the_apps_own_program_are_told_by_their_real_names() {
-    let world = World::new();
-    fs::create_dir(world.path("folder")).expect("a folder");
-    let script = world.path("folder/run");
+fn resolves_relative_path_and_proc_self_exe() {
+    let fixture = Fixture::new();
+    fs::create_dir(fixture.path("folder")).expect("a folder");
+    let script = fixture.path("folder/run");
     write_script(&script, "#!/bin/sh\nexit 7\n");
-    world.node.allow(script.to_str().expect("text"));
-    world.node.allow("/bin/sh");
-    let folder = world.path("folder").display().to_string();
-    for (command, real) in
+    fixture.node.allow(script.to_str().expect("text"));
+    fixture.node.allow("/bin/sh");
+    let dir = fixture.path("folder").display().to_string();
+    for (command, resolved) in
         [("cd \"$1\" && exec ./run", script.as_path()), ("exec /proc/self/exe -c 'exit 7'", Path::new("/bin/sh"))]
     {
-        let output = world.run(&["/bin/sh", "-c", command, "sh", &folder]);
+        let output = fixture.run(&["/bin/sh", "-c", command, "sh", &dir]);
         assert_eq!(output.status.code(), Some(7), "{command}: {output:?}");
-        let start = starts(&world).pop().expect("a start");
-        assert_eq!(start.files[0].path, node::canonical(real), "{command}");
+        let target = exec_targets(&fixture).pop().expect("a start");
+        assert_eq!(target.files[0].path, node::canonical(resolved), "{command}");
     }
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_program_that_the_loader_shall_start_does_not_speak_for_it() {
-    let world = World::new();
+fn denies_direct_loader_invocation() {
+    let fixture = Fixture::new();
     let loader = loader();
-    world.node.allow("/bin/true");
-    assert_eq!(world.run(&[loader, "/bin/true"]).status.code(), Some(126));
-    let start = starts(&world).pop().expect("a start");
-    assert_eq!(start.files[0].path, node::canonical(loader));
-    assert_eq!(start.arguments, [loader.as_bytes(), b"/bin/true"], "the log says what it was to start");
+    fixture.node.allow("/bin/true");
+    assert_eq!(fixture.run(&[loader, "/bin/true"]).status.code(), Some(126));
+    let target = exec_targets(&fixture).pop().expect("a start");
+    assert_eq!(target.files[0].path, node::canonical(loader));
+    assert_eq!(target.arguments, [loader.as_bytes(), b"/bin/true"], "the log says what it was to start");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
-    let world = World::new();
-    ["/usr/bin/setpriv", "/usr/bin/env", "/bin/echo"].into_iter().for_each(|program| world.node.allow(program));
-    let set_mode = |name, mode| fs::set_permissions(world.path(name), Permissions::from_mode(mode)).expect("its mode");
-    for folder in ["closed", "open"] {
-        fs::create_dir(world.path(folder)).expect("a folder");
-        copy_program("/bin/false", world.path(folder).join("echo"));
+fn inaccessible_program_fails_with_eacces() {
+    let fixture = Fixture::new();
+    ["/usr/bin/setpriv", "/usr/bin/env", "/bin/echo"].into_iter().for_each(|program| fixture.node.allow(program));
+    let set_mode = |name, mode| fs::set_permissions(fixture.path(name), Permissions::from_mode(mode)).expect("its mode");
+    for dir in ["closed", "open"] {
+        fs::create_dir(fixture.path(dir)).expect("a folder");
+        copy_program("/bin/false", fixture.path(dir).join("echo"));
     }
     // For all but their owner.
     set_mode("closed", 0o655);
     set_mode("open/echo", 0o655);
     let env = |arguments: &[&str]| {
-        let mut env = world.command(&["setpriv", "--bounding-set=-all", "--inh-caps=-all", "/usr/bin/env"]);
-        env.args(arguments).current_dir(world.path("")).env("LC_ALL", "C").output().expect("nova-shim starts")
+        let mut env = fixture.command(&["setpriv", "--bounding-set=-all", "--inh-caps=-all", "/usr/bin/env"]);
+        env.args(arguments).current_dir(fixture.path("")).env("LC_ALL", "C").output().expect("nova-shim starts")
     };
     let found = env(&["PATH=closed:open:/bin", "echo", "found"]);
     assert_eq!(found.stdout, b"found\n", "{found:?}");
@@ -70,56 +70,56 @@ fn what_is_closed_to_the_app_fails_as_in_the_kernel_and_a_search_goes_on() {
         let output = env(&[name]);
         assert!(output.stderr.ends_with(b"Permission denied\n"), "{output:?}");
     }
-    let folder = node::canonical(world.path(""));
-    assert!(starts(&world).iter().all(|start| !start.files[0].path.starts_with(&folder)), "a recording would list it");
+    let dir = node::canonical(fixture.path(""));
+    assert!(exec_targets(&fixture).iter().all(|target| !target.files[0].path.starts_with(&dir)), "a recording would list it");
     set_mode("closed", 0o755);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_loader_in_a_place_of_its_own_is_told_so_that_landlock_can_let_it() {
-    let world = World::new();
+fn reports_custom_loader() {
+    let fixture = Fixture::new();
     let loader = loader();
-    let [program, own_loader] = ["program", "ld"].map(|name| world.path(name).display().to_string());
-    copy_program(loader, &own_loader);
-    fs::write(world.path("draft"), with_loader(loader, "./ld")).expect("written");
-    copy_program(world.path("draft"), &program);
+    let [program, custom_loader] = ["program", "ld"].map(|name| fixture.path(name).display().to_string());
+    copy_program(loader, &custom_loader);
+    fs::write(fixture.path("draft"), with_loader(loader, "./ld")).expect("written");
+    copy_program(fixture.path("draft"), &program);
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("its mode");
-    world.node.allow(&program);
-    let run = || world.command(&[&program]).current_dir(world.path("")).output().expect("nova-shim starts").status;
-    let mut places: Vec<&str> = vec!["/usr", "/bin", "/lib", "/lib64", &program];
-    world.node.execute_only_in(&places);
+    fixture.node.allow(&program);
+    let run = || fixture.command(&[&program]).current_dir(fixture.path("")).output().expect("nova-shim starts").status;
+    let mut allowed_paths: Vec<&str> = vec!["/usr", "/bin", "/lib", "/lib64", &program];
+    fixture.node.restrict_exec_to(&allowed_paths);
     assert_eq!(run().code(), Some(126), "the kernel executes the loader as well");
-    assert_eq!(starts(&world).pop().expect("a start").loader, node::canonical(&own_loader));
-    places.push(&own_loader);
-    world.node.execute_only_in(&places);
+    assert_eq!(exec_targets(&fixture).pop().expect("a start").loader, node::canonical(&custom_loader));
+    allowed_paths.push(&custom_loader);
+    fixture.node.restrict_exec_to(&allowed_paths);
     assert!(run().success());
 }
 
 /// A program that does nothing, but names another loader, by a path that is no longer.
 fn with_loader(usual: &str, other: &str) -> Vec<u8> {
     let mut program = fs::read("/bin/true").expect("a program");
-    let at = program.windows(usual.len()).position(|bytes| bytes == usual.as_bytes()).expect("it names its loader");
-    program[at..at + usual.len()].fill(0);
-    program[at..at + other.len()].copy_from_slice(other.as_bytes());
+    let offset = program.windows(usual.len()).position(|bytes| bytes == usual.as_bytes()).expect("it names its loader");
+    program[offset..offset + usual.len()].fill(0);
+    program[offset..offset + other.len()].copy_from_slice(other.as_bytes());
     program
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn resolves_proc_self_to_thread_group_leader() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for directory in ["thread", "proc"] {
-        fs::create_dir(world.path(directory)).expect("a directory");
+        fs::create_dir(fixture.path(directory)).expect("a directory");
     }
     for program in ["run", "thread/run"] {
-        copy_program("/bin/true", world.path(program));
+        copy_program("/bin/true", fixture.path(program));
     }
-    let program = own_program();
-    world.node.allow(&program);
+    let program = test_binary();
+    fixture.node.allow(&program);
     // `proc` shows the app's own PID namespace, and `/proc` the forwarder's.
-    let mut command = world.command_in_namespaces(&["--pid", "--kill-child"], "-t proc proc proc", &[&program]);
-    command.current_dir(world.path(""));
+    let mut command = fixture.command_in_namespaces(&["--pid", "--kill-child"], "-t proc proc proc", &[&program]);
+    command.current_dir(fixture.path(""));
     let mut app = App::start(command);
     for (path, expected) in [
         ("./run", "thread/run"),
@@ -132,23 +132,23 @@ fn resolves_proc_self_to_thread_group_leader() {
         ("../proc/self/../1/cwd/run", "run"),
         ("../proc/thread-self/cwd/run", "thread/run"),
     ] {
-        assert_eq!(app.ask(&format!("start-in-thread {path}")), EPERM, "{path}");
-        let start = starts(&world).pop().expect("a start");
-        assert_eq!(start.files[0].path, node::canonical(world.path(expected)), "{path}");
+        assert_eq!(app.run(&format!("start-in-thread {path}")), EPERM, "{path}");
+        let target = exec_targets(&fixture).pop().expect("a start");
+        assert_eq!(target.files[0].path, node::canonical(fixture.path(expected)), "{path}");
     }
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn dot_dot_leaves_bind_mount_of_root() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for directory in ["root", "bin"] {
-        fs::create_dir(world.path(directory)).expect("a directory");
+        fs::create_dir(fixture.path(directory)).expect("a directory");
     }
-    copy_program("/bin/true", world.path("bin/true"));
-    world.node.allow("/bin/true");
-    let path = world.path("root/../bin/true").display().to_string();
-    let output = world.command_with_mount("--rbind / root", &[&path]).output().expect("unshare starts");
+    copy_program("/bin/true", fixture.path("bin/true"));
+    fixture.node.allow("/bin/true");
+    let path = fixture.path("root/../bin/true").display().to_string();
+    let output = fixture.command_with_mount("--rbind / root", &[&path]).output().expect("unshare starts");
     assert_eq!(output.status.code(), Some(126), "{output:?}");
-    assert_eq!(starts(&world).pop().expect("a start").files[0].path, node::canonical(world.path("bin/true")));
+    assert_eq!(exec_targets(&fixture).pop().expect("a start").files[0].path, node::canonical(fixture.path("bin/true")));
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::node::Node;
+use super::node::MockNode;
 use crate::common::free_port;
 
 /// Only what a shell does by itself, but for one program.
@@ -21,9 +21,9 @@ const SCRIPT: &str = "
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter() {
+fn init_starts_forwarder_and_filters_app() {
     let dir = tempfile::tempdir().expect("a folder");
-    let node = Node::new(dir.path().join("host_15011"));
+    let node = MockNode::new(dir.path().join("host_15011"));
     node.allow("/bin/sh");
     let config = json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
@@ -39,7 +39,7 @@ fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter(
         .arg(&file)
         .output()
         .expect("unshare starts");
-    let seen = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(42), "{output:?}");
     for expected in [
         "own Seccomp: 2",
@@ -49,20 +49,20 @@ fn nova_init_starts_the_forwarder_with_what_it_needs_and_the_app_under_a_filter(
         "other CapBnd: 0000000000080004",
         "program 126",
     ] {
-        assert!(seen.lines().any(|line| line == expected), "{expected} is missing in {output:?}");
+        assert!(stdout.lines().any(|line| line == expected), "{expected} is missing in {output:?}");
     }
 }
 
 #[test]
-fn the_documents_start_containers_through_a_program_that_they_cannot_replace() {
-    let documents = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
-    let read = |name: &str| fs::read_to_string(documents.join(name)).expect("a document");
+fn documented_shim_path_cannot_be_shadowed() {
+    let docs_dir = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs");
+    let read = |name: &str| fs::read_to_string(docs_dir.join(name)).expect("a document");
     let reference = read("operator.md");
     let (_, section) = reference.split_once("**Guests whose programs nova-init does not start**").expect("a section");
     let command = section.split('`').find(|quoted| quoted.contains("nova-shim exec")).expect("a command");
-    let words: Vec<&str> = command.split_whitespace().collect();
-    let [program, "exec", "--forwarder-uid", user, "--"] = words[..] else { panic!("{command}") };
-    let folder = Path::new(program).parent().expect("a folder");
-    assert_eq!(folder.parent(), Some(Path::new("/")), "the app could hide {program}, or put another one into PATH");
+    let args: Vec<&str> = command.split_whitespace().collect();
+    let [program, "exec", "--forwarder-uid", user, "--"] = args[..] else { panic!("{command}") };
+    let dir = Path::new(program).parent().expect("a folder");
+    assert_eq!(dir.parent(), Some(Path::new("/")), "the app could hide {program}, or put another one into PATH");
     assert!(read("kata.md").contains(&format!("\"relay_uid\": {user}\n")), "who the forwarder of a service is");
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use super::copy_program;
-use super::world::{World, own_program};
+use super::world::{Fixture, test_binary};
 use crate::common::eventually;
 
 /// An image below a layer that can be written, as containers have it.
@@ -14,56 +14,56 @@ const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workd
 
 #[test]
 #[ignore = "userns: needs user namespaces and overlayfs"]
-fn a_program_with_several_names_starts_also_after_the_kernel_has_forgotten_them() {
-    let world = World::new();
-    for folder in ["image", "upper", "work", "seen"] {
-        fs::create_dir(world.path(folder)).expect("a folder");
+fn runs_hard_link_after_inode_eviction() {
+    let fixture = Fixture::new();
+    for dir in ["image", "upper", "work", "seen"] {
+        fs::create_dir(fixture.path(dir)).expect("a folder");
     }
-    copy_program("/bin/true", world.path("image/one"));
-    fs::hard_link(world.path("image/one"), world.path("image/other")).expect("linked");
-    let (folder, program) = (world.path("seen"), world.path("seen/one").display().to_string());
-    world.node.allow_all();
-    world.node.execute_only_in(&["/usr", "/bin", "/lib", "/lib64", &program]);
+    copy_program("/bin/true", fixture.path("image/one"));
+    fs::hard_link(fixture.path("image/one"), fixture.path("image/other")).expect("linked");
+    let (dir, program) = (fixture.path("seen"), fixture.path("seen/one").display().to_string());
+    fixture.node.allow_all();
+    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &program]);
     let script = "while read -r _; do \"$0\"; echo $?; done";
-    let mut app = world.command_with_mount(OVERLAY, &["/bin/sh", "-c", script, &program]);
+    let mut app = fixture.command_with_mount(OVERLAY, &["/bin/sh", "-c", script, &program]);
     let mut app = app.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare starts");
-    let mut to = app.stdin.take().expect("a pipe");
-    let mut from = BufReader::new(app.stdout.take().expect("a pipe")).lines();
-    let mut start = || {
+    let mut stdin = app.stdin.take().expect("a pipe");
+    let mut stdout = BufReader::new(app.stdout.take().expect("a pipe")).lines();
+    let mut run_program = || {
         // Where nothing can be mounted it has ended.
-        let _ = writeln!(to);
-        from.next().map(|code| code.expect("text"))
+        let _ = writeln!(stdin);
+        stdout.next().map(|code| code.expect("text"))
     };
-    let first = start().expect("the app exited early; this test needs overlayfs in a user namespace");
+    let first = run_program().expect("the app exited early; this test needs overlayfs in a user namespace");
     assert_eq!(first, "0");
     // The kernel then forgets what nobody uses of it, as when memory runs short.
-    let forgotten = Command::new("nsenter")
+    let remount = Command::new("nsenter")
         .args(["--user", "--preserve-credentials", "--mount", "--target", &app.id().to_string(), "--"])
         .args(["mount", "-o", "remount"])
-        .arg(folder)
+        .arg(dir)
         // The newer calls take no change of an overlay.
         .env("LIBMOUNT_FORCE_MOUNT2", "always")
         .status();
-    assert!(forgotten.expect("nsenter starts").success());
-    assert_eq!(start().as_deref(), Some("0"));
-    drop(to);
+    assert!(remount.expect("nsenter starts").success());
+    assert_eq!(run_program().as_deref(), Some("0"));
+    drop(stdin);
     app.wait().expect("ended");
     // Nobody but root could remove it as the kernel made it.
-    fs::set_permissions(world.path("work/work"), Permissions::from_mode(0o700)).expect("its mode");
+    fs::set_permissions(fixture.path("work/work"), Permissions::from_mode(0o700)).expect("its mode");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn the_forwarder_has_such_a_program_open_as_long_as_the_app_runs() {
-    let world = World::new();
-    fs::copy("/bin/true", world.path("one")).expect("copied");
-    fs::hard_link(world.path("one"), world.path("other")).expect("linked");
-    let program = world.path("one").canonicalize().expect("a path");
+fn pins_hard_link_while_app_runs() {
+    let fixture = Fixture::new();
+    fs::copy("/bin/true", fixture.path("one")).expect("copied");
+    fs::hard_link(fixture.path("one"), fixture.path("other")).expect("linked");
+    let program = fixture.path("one").canonicalize().expect("a path");
     let text = program.to_str().expect("text");
-    world.node.execute_only_in(&["/usr", "/bin", "/lib", "/lib64", &own_program(), text]);
-    let mut app = world.app();
-    assert_eq!(app.ask("session"), 0, "it runs");
-    assert!(world.forwarder_has_open(&program));
+    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &test_binary(), text]);
+    let mut app = fixture.app();
+    assert_eq!(app.run("session"), 0, "it runs");
+    assert!(fixture.forwarder_has_open(&program));
     drop(app);
-    eventually("it is closed", || (!world.forwarder_has_open(&program)).then_some(()));
+    eventually("it is closed", || (!fixture.forwarder_has_open(&program)).then_some(()));
 }

@@ -9,33 +9,33 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nova_proto::hello::{HEAD_LEN as HELLO_LEN, Kind, parse_head as parse_hello};
-use nova_proto::syscalls::{Answer, Call, HEAD_LEN, Plan, Question, READS_LOADERS, parse_head};
+use nova_proto::hello::{HEADER_LEN as HELLO_LEN, HelloKind, parse_header as parse_hello};
+use nova_proto::syscalls::{SyscallResponse, PendingCall, HEADER_LEN, LaunchPlan, SyscallRequest, LOADER_SUPPORTED, parse_header};
 use sha2::{Digest, Sha256};
 
-use super::filter::filter;
-use crate::common::{PATIENCE, TOKEN};
+use super::filter::default_filter;
+use crate::common::{TIMEOUT, TOKEN};
 
 /// A node that allows the programs that it was told of, and every other call.
-pub(crate) struct Node {
+pub(crate) struct MockNode {
     socket: PathBuf,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
-    is_there: bool,
+    is_running: bool,
     connections: Vec<UnixStream>,
     allowed: BTreeSet<Vec<u8>>,
     allows_all: bool,
-    execute: Vec<Vec<u8>>,
-    more_filters: Vec<Vec<u8>>,
-    no_plan: Option<String>,
+    executable_paths: Vec<Vec<u8>>,
+    extra_filters: Vec<Vec<u8>>,
+    plan_error: Option<String>,
     is_silent: bool,
-    takes: Duration,
+    delay: Duration,
     hold_ms: u32,
-    calls: Vec<Call>,
-    refused: Vec<(u32, bool, u64)>,
+    calls: Vec<PendingCall>,
+    denials: Vec<(u32, bool, u64)>,
 }
 
 /// The path without links, as a node is told it.
@@ -43,27 +43,27 @@ pub(crate) fn canonical(path: impl AsRef<Path>) -> Vec<u8> {
     path.as_ref().canonicalize().expect("a file").into_os_string().into_encoded_bytes()
 }
 
-pub(crate) fn digest(path: &str) -> [u8; 32] {
+pub(crate) fn sha256(path: &str) -> [u8; 32] {
     Sha256::digest(std::fs::read(path).expect("a file")).into()
 }
 
-impl Node {
+impl MockNode {
     pub(crate) fn new(socket: PathBuf) -> Self {
         let node = Self { socket, state: Arc::default() };
         // Whoever tests what comes too late takes this back.
-        node.hold(PATIENCE);
+        node.set_hold(TIMEOUT);
         node.start();
         node
     }
 
     pub(crate) fn start(&self) {
         let listener = UnixListener::bind(&self.socket).expect("bound");
-        self.state().is_there = true;
+        self.state().is_running = true;
         let state = Arc::clone(&self.state);
         thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 let mut locked = state.lock().expect("no panic");
-                if !locked.is_there {
+                if !locked.is_running {
                     return;
                 }
                 locked.connections.push(stream.try_clone().expect("a second one"));
@@ -78,7 +78,7 @@ impl Node {
     /// As if the program had been killed.
     pub(crate) fn stop(&self) {
         let mut state = self.state();
-        state.is_there = false;
+        state.is_running = false;
         for connection in state.connections.drain(..) {
             let _ = connection.shutdown(Shutdown::Both);
         }
@@ -96,40 +96,40 @@ impl Node {
         self.state().allows_all = true;
     }
 
-    pub(crate) fn execute_only_in(&self, places: &[&str]) {
-        self.state().execute = places.iter().map(|place| place.as_bytes().to_vec()).collect();
+    pub(crate) fn restrict_exec_to(&self, paths: &[&str]) {
+        self.state().executable_paths = paths.iter().map(|path| path.as_bytes().to_vec()).collect();
     }
 
     /// Programs start under this one too.
     pub(crate) fn add_filter(&self, filter: Vec<u8>) {
-        self.state().more_filters.push(filter);
+        self.state().extra_filters.push(filter);
     }
 
-    pub(crate) fn give_no_plan(&self, why: &str) {
-        self.state().no_plan = Some(why.to_owned());
+    pub(crate) fn deny_plans(&self, reason: &str) {
+        self.state().plan_error = Some(reason.to_owned());
     }
 
-    pub(crate) fn keep_silent(&self, is_silent: bool) {
+    pub(crate) fn set_silent(&self, is_silent: bool) {
         self.state().is_silent = is_silent;
     }
 
-    pub(crate) fn take_time(&self, takes: Duration) {
-        self.state().takes = takes;
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.state().delay = delay;
     }
 
     /// Lets calls wait for people: those of apps that start from now on.
-    pub(crate) fn hold(&self, time: Duration) {
+    pub(crate) fn set_hold(&self, time: Duration) {
         self.state().hold_ms = u32::try_from(time.as_millis()).expect("fits");
     }
 
     /// All that it was asked about, in order.
-    pub(crate) fn calls(&self) -> Vec<Call> {
+    pub(crate) fn calls(&self) -> Vec<PendingCall> {
         self.state().calls.clone()
     }
 
     /// What the guest refused by itself: number of the call, whether for want of an answer, and how often.
-    pub(crate) fn refused(&self) -> Vec<(u32, bool, u64)> {
-        self.state().refused.clone()
+    pub(crate) fn denials(&self) -> Vec<(u32, bool, u64)> {
+        self.state().denials.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -144,56 +144,56 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
         return;
     }
     let hello = parse_hello(&hello).and_then(|head| head.with_target(b"")).expect("a hello");
-    assert!(hello.kind == Kind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
+    assert!(hello.kind == HelloKind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
     // It may be gone already.
-    let _ = stream.write_all(&READS_LOADERS.encode());
-    while let Ok(question) = read(&mut stream) {
-        let answer = state.lock().expect("no panic").answer(question);
-        let asked = Instant::now();
+    let _ = stream.write_all(&LOADER_SUPPORTED.encode());
+    while let Ok(request) = read_request(&mut stream) {
+        let response = state.lock().expect("no panic").respond(request);
+        let received_at = Instant::now();
         // Looked at again and again: a test may want the answer sooner.
-        while asked.elapsed() < state.lock().expect("no panic").takes {
+        while received_at.elapsed() < state.lock().expect("no panic").delay {
             thread::sleep(Duration::from_millis(1));
         }
-        if answer.is_some_and(|answer| stream.write_all(&answer.encode()).is_err()) {
+        if response.is_some_and(|response| stream.write_all(&response.encode()).is_err()) {
             return;
         }
     }
 }
 
-fn read(stream: &mut UnixStream) -> io::Result<Question> {
-    let mut head = [0; HEAD_LEN];
+fn read_request(stream: &mut UnixStream) -> io::Result<SyscallRequest> {
+    let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head)?;
-    let mut message = vec![0; parse_head(head).expect("a length")];
+    let mut message = vec![0; parse_header(head).expect("a length")];
     stream.read_exact(&mut message)?;
-    Ok(Question::decode(&message).expect("a question"))
+    Ok(SyscallRequest::decode(&message).expect("a question"))
 }
 
 impl State {
-    fn answer(&mut self, question: Question) -> Option<Answer> {
-        let answer = match question {
-            Question::Start { id, .. } => match &self.no_plan {
-                Some(why) => Answer::NoPlan { id, why: why.clone() },
+    fn respond(&mut self, request: SyscallRequest) -> Option<SyscallResponse> {
+        let response = match request {
+            SyscallRequest::Start { id, .. } => match &self.plan_error {
+                Some(reason) => SyscallResponse::NoPlan { id, reason: reason.clone() },
                 None => {
-                    let filters = self.more_filters.iter().cloned().chain([filter()]).collect();
-                    Answer::Plan { id, plan: Plan { filters, execute: self.execute.clone(), hold_ms: self.hold_ms } }
+                    let filters = self.extra_filters.iter().cloned().chain([default_filter()]).collect();
+                    SyscallResponse::Plan { id, plan: LaunchPlan { filters, executable_paths: self.executable_paths.clone(), hold_ms: self.hold_ms } }
                 }
             },
-            Question::Call(call) => {
+            SyscallRequest::Call(call) => {
                 let errno = u16::from(!self.allows(&call));
                 let id = call.id;
                 self.calls.push(call);
-                Answer::Verdict { id, errno }
+                SyscallResponse::Verdict { id, errno }
             }
-            Question::Refused { number, is_unanswered, count, .. } => {
-                self.refused.push((number, is_unanswered, count));
+            SyscallRequest::Denied { number, timed_out, count, .. } => {
+                self.denials.push((number, timed_out, count));
                 return None;
             }
         };
-        (!self.is_silent).then_some(answer)
+        (!self.is_silent).then_some(response)
     }
 
-    fn allows(&self, call: &Call) -> bool {
-        let Some(start) = &call.start else { return true };
-        self.allows_all || !start.files.is_empty() && start.files.iter().all(|file| self.allowed.contains(&file.path))
+    fn allows(&self, call: &PendingCall) -> bool {
+        let Some(target) = &call.exec else { return true };
+        self.allows_all || !target.files.is_empty() && target.files.iter().all(|file| self.allowed.contains(&file.path))
     }
 }

@@ -2,20 +2,20 @@
 
 use std::process::Command;
 
-use super::world::World;
+use super::world::Fixture;
 
 #[test]
 #[ignore = "root: needs real-time priority"]
-fn a_child_that_ends_does_not_interrupt_the_start_of_a_program() {
+fn sigchld_does_not_interrupt_exec() {
     let chrt = Command::new("chrt").args(["--fifo", "1", "true"]).output().expect("chrt starts");
     assert!(chrt.status.success(), "this test needs real-time priority: {chrt:?}");
-    let world = World::new();
-    world.node.allow_all();
+    let fixture = Fixture::new();
+    fixture.node.allow_all();
     // As in a guest with one busy core: while the shell waits, either its child or the forwarder runs.
     let core = rustix::thread::sched_getcpu().to_string();
-    world.pin_forwarder(&core);
+    fixture.pin_forwarder(&core);
     let script = "while [ -d /proc/$$ ]; do :; done & for turn in $(seq 200); do sh -c ': & exec /bin/echo started'; done; kill $!";
-    let output = world.run(&["taskset", "-c", &core, "sh", "-c", script]);
+    let output = fixture.run(&["taskset", "-c", &core, "sh", "-c", script]);
     let started = String::from_utf8_lossy(&output.stdout).lines().count();
     // A shell can still lose its core on its way into the kernel.
     assert!(started >= 190, "{started} of 200: {}", String::from_utf8_lossy(&output.stderr));

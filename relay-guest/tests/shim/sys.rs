@@ -23,10 +23,10 @@ impl SharedPath {
     }
 
     /// Writes `a` and `b` in turns.
-    pub(crate) fn flip_until_done(&self, at: usize) {
+    pub(crate) fn flip_until_done(&self, offset: usize) {
         while !self.is_done.load(Ordering::Relaxed) {
             for letter in *b"ba" {
-                self.bytes[at].store(letter, Ordering::Relaxed);
+                self.bytes[offset].store(letter, Ordering::Relaxed);
                 (0..500).for_each(|_| spin_loop());
             }
         }
@@ -38,23 +38,23 @@ impl SharedPath {
 }
 
 /// Starts a program and waits for its end. The child reads the path in our memory, not in a copy.
-pub(crate) fn start(path: &SharedPath) -> Result<(), Errno> {
+pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     let (mut pid, path) = (0, path.bytes.as_ptr().cast());
     let arguments = [c"program".as_ptr().cast_mut(), ptr::null_mut()];
     let environment = [ptr::null_mut()];
     // SAFETY: the path ends in zero whatever its other bytes are; both lists end in a null pointer; all live until the call ends.
-    let failed = unsafe {
+    let errno = unsafe {
         libc::posix_spawn(&raw mut pid, path, ptr::null(), ptr::null(), arguments.as_ptr(), environment.as_ptr())
     };
-    if failed != 0 {
-        return Err(Errno::from_raw(failed));
+    if errno != 0 {
+        return Err(Errno::from_raw(errno));
     }
     wait(pid);
     Ok(())
 }
 
 /// Starts the program that a descriptor leads to, without any path.
-pub(crate) fn start_opened(program: &OwnedFd) -> Result<(), Errno> {
+pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let arguments = [c"program".as_ptr(), ptr::null()];
     let environment: [*const c_char; 1] = [ptr::null()];
     // SAFETY: between fork and its end the child makes two calls and allocates nothing; the lists end in a null pointer.
@@ -80,14 +80,14 @@ pub(crate) fn start_opened(program: &OwnedFd) -> Result<(), Errno> {
 }
 
 /// Asks for a listener of the app's own, whose filter would allow everything.
-pub(crate) fn listen() -> Result<(), Errno> {
+pub(crate) fn new_listener() -> Result<(), Errno> {
     let mut allow = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: libc::SECCOMP_RET_ALLOW };
     let filter = libc::sock_fprog { len: 1, filter: &raw mut allow };
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // SAFETY: the kernel copies the one instruction, which lives until the call ends.
-    let made: c_long =
+    let result: c_long =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const filter) };
-    Errno::result(made).map(drop)
+    Errno::result(result).map(drop)
 }
 
 /// Calls `getpid` through the x32 ABI.

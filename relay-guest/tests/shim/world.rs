@@ -13,54 +13,54 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use nova_proto::ids::BootToken;
-use nova_proto::syscalls::{HEAD_LEN, Question, parse_head};
-use nova_relay::config::Link;
+use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, parse_header};
+use nova_relay::config::HostLink;
 use nova_relay::shim::config::ForwardConfig;
-use nova_relay::shim::socket::address;
+use nova_relay::shim::socket::abstract_address;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::Uid;
 use rustix::thread::set_thread_uid;
 use tempfile::TempDir;
 
 use super::app::App;
-use super::node::Node;
+use super::node::MockNode;
 use crate::common::TOKEN;
 
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 /// Where the node holds no calls: enough for a busy machine, and for a silent node to be waited for.
-pub(crate) const ANSWER_MS: u64 = 5000;
+pub(crate) const VERDICT_TIMEOUT_MS: u64 = 5000;
 /// The same.
-pub(crate) const ANSWER: Duration = Duration::from_millis(ANSWER_MS);
+pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_millis(VERDICT_TIMEOUT_MS);
 
 /// Everything that a test needs.
-pub(crate) struct World {
-    pub(crate) node: Node,
+pub(crate) struct Fixture {
+    pub(crate) node: MockNode,
     dir: TempDir,
     socket: String,
     forwarder: RefCell<Child>,
-    users: Option<Child>,
+    userns: Option<Child>,
 }
 
 /// The program of these tests, which is also the app of some.
-pub(crate) fn own_program() -> String {
+pub(crate) fn test_binary() -> String {
     std::env::current_exe().expect("the test binary").display().to_string()
 }
 
-impl World {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        let node = Node::new(dir.path().join("host_15010"));
+        let node = MockNode::new(dir.path().join("host_15010"));
         let socket = format!("@nova-shim{}", dir.path().display());
-        let users = (!geteuid().is_root()).then(namespace);
-        let mut config = ForwardConfig::new(BootToken(TOKEN), Link::Unix { dir: dir.path().to_owned() });
-        (config.socket, config.answer_ms) = (socket.clone(), ANSWER_MS);
-        let mut command = command_in(users.as_ref(), Path::new(SHIM));
+        let userns = (!geteuid().is_root()).then(spawn_userns_holder);
+        let mut config = ForwardConfig::new(BootToken(TOKEN), HostLink::Unix { dir: dir.path().to_owned() });
+        (config.socket, config.answer_ms) = (socket.clone(), VERDICT_TIMEOUT_MS);
+        let mut command = command_in(userns.as_ref(), Path::new(SHIM));
         let mut forwarder =
             command.arg("forward").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the forwarder starts");
-        let text = serde_json::to_vec(&config).expect("JSON");
-        forwarder.stdin.take().expect("a pipe").write_all(&text).expect("written");
+        let config_json = serde_json::to_vec(&config).expect("JSON");
+        forwarder.stdin.take().expect("a pipe").write_all(&config_json).expect("written");
         assert_eq!(first_line(&mut forwarder), "ready\n");
-        Self { node, dir, socket, forwarder: RefCell::new(forwarder), users }
+        Self { node, dir, socket, forwarder: RefCell::new(forwarder), userns }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -69,7 +69,7 @@ impl World {
 
     /// `nova-shim exec` of a command.
     pub(crate) fn command(&self, command: &[&str]) -> Command {
-        let mut exec = command_in(self.users.as_ref(), Path::new(SHIM));
+        let mut exec = command_in(self.userns.as_ref(), Path::new(SHIM));
         exec.args(["exec", "--socket", &self.socket, "--"]).args(command);
         exec
     }
@@ -79,8 +79,8 @@ impl World {
     }
 
     /// The same for a forwarder of this user.
-    pub(crate) fn run_for_forwarder_of(&self, uid: u32, command: &[&str]) -> Output {
-        let mut exec = command_in(self.users.as_ref(), Path::new(SHIM));
+    pub(crate) fn run_with_forwarder_uid(&self, uid: u32, command: &[&str]) -> Output {
+        let mut exec = command_in(self.userns.as_ref(), Path::new(SHIM));
         exec.args(["exec", "--socket", &self.socket, "--forwarder-uid", &uid.to_string(), "--"]).args(command);
         exec.output().expect("nova-shim starts")
     }
@@ -93,10 +93,10 @@ impl World {
     /// Like [`Self::command_with_mount`], with further options for `unshare`.
     pub(crate) fn command_in_namespaces(&self, options: &[&str], mount: &str, command: &[&str]) -> Command {
         let script = format!("(cd \"$0\" && mount {mount}) && exec \"$@\"");
-        let mut apart = command_in(self.users.as_ref(), Path::new("unshare"));
-        apart.args(options).args(["-Urm", "sh", "-c", &script]).arg(self.dir.path());
-        apart.args([SHIM, "exec", "--socket", &self.socket, "--"]).args(command);
-        apart
+        let mut unshare = command_in(self.userns.as_ref(), Path::new("unshare"));
+        unshare.args(options).args(["-Urm", "sh", "-c", &script]).arg(self.dir.path());
+        unshare.args([SHIM, "exec", "--socket", &self.socket, "--"]).args(command);
+        unshare
     }
 
     /// Whether the forwarder has this file open.
@@ -108,46 +108,46 @@ impl World {
 
     /// An app that does what it is told.
     pub(crate) fn app(&self) -> App {
-        let program = own_program();
+        let program = test_binary();
         self.node.allow(&program);
         App::start(self.command(&[&program]))
     }
 
     /// Gives a descriptor to the forwarder, as any program of the guest can. The forwarder rests meanwhile, so that it closes it last.
-    pub(crate) fn give(&self, descriptor: OwnedFd) -> UnixStream {
+    pub(crate) fn pass_to_forwarder(&self, descriptor: OwnedFd) -> UnixStream {
         let forwarder = Pid::from_raw(self.forwarder.borrow().id().cast_signed());
-        let to = self.ask_for_plan();
+        let stream = self.request_plan();
         kill(forwarder, Signal::SIGSTOP).expect("stopped");
-        pass(&to, descriptor).expect("sent");
+        send_fd(&stream, descriptor).expect("sent");
         kill(forwarder, Signal::SIGCONT).expect("goes on");
-        to
+        stream
     }
 
     /// Asks the forwarder as `nova-shim exec` does, but hands over this; whether that is served.
-    pub(crate) fn is_taken_for_a_listener(&self, descriptor: OwnedFd) -> bool {
-        let mut to = self.ask_for_plan();
-        pass(&to, descriptor).expect("sent");
-        matches!(to.read(&mut [0]), Ok(1))
+    pub(crate) fn accepts_as_listener(&self, descriptor: OwnedFd) -> bool {
+        let mut stream = self.request_plan();
+        send_fd(&stream, descriptor).expect("sent");
+        matches!(stream.read(&mut [0]), Ok(1))
     }
 
     /// Whether the forwarder lets somebody pass a descriptor who has not asked it for a plan.
-    pub(crate) fn takes_descriptors_of_strangers(&self) -> bool {
+    pub(crate) fn accepts_fd_before_plan(&self) -> bool {
         let file = std::fs::File::open("/dev/null").expect("open");
-        pass(&self.connect(), file.into()).is_ok()
+        send_fd(&self.connect(), file.into()).is_ok()
     }
 
-    fn ask_for_plan(&self) -> UnixStream {
-        let mut to = self.connect();
-        to.write_all(&Question::Start { id: 1, arch: 1 }.encode()).expect("written");
-        let mut head = [0; HEAD_LEN];
-        to.read_exact(&mut head).expect("an answer");
-        to.read_exact(&mut vec![0; parse_head(head).expect("a length")]).expect("the plan");
-        to
+    fn request_plan(&self) -> UnixStream {
+        let mut stream = self.connect();
+        stream.write_all(&SyscallRequest::Start { id: 1, arch: 1 }.encode()).expect("written");
+        let mut head = [0; HEADER_LEN];
+        stream.read_exact(&mut head).expect("an answer");
+        stream.read_exact(&mut vec![0; parse_header(head).expect("a length")]).expect("the plan");
+        stream
     }
 
     /// Connections of another user that say nothing. Only root can make them.
-    pub(crate) fn silent_connections_of(&self, uid: u32, count: usize) -> Vec<UnixStream> {
-        let address = address(&self.socket).expect("a name");
+    pub(crate) fn idle_connections_as(&self, uid: u32, count: usize) -> Vec<UnixStream> {
+        let address = abstract_address(&self.socket).expect("a name");
         // The user changes for this thread alone, and the kernel notes who connects.
         let connecting = thread::spawn(move || {
             set_thread_uid(Uid::from_raw(uid)).expect("another user");
@@ -157,7 +157,7 @@ impl World {
     }
 
     fn connect(&self) -> UnixStream {
-        let address = address(&self.socket).expect("a name");
+        let address = abstract_address(&self.socket).expect("a name");
         UnixStream::connect_addr(&address).expect("the forwarder listens")
     }
 
@@ -180,9 +180,9 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        for child in [Some(self.forwarder.get_mut()), self.users.as_mut()].into_iter().flatten() {
+        for child in [Some(self.forwarder.get_mut()), self.userns.as_mut()].into_iter().flatten() {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -190,16 +190,16 @@ impl Drop for World {
 }
 
 /// Sends a descriptor with one byte, and closes ours.
-fn pass(to: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize> {
+fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize> {
     let descriptors = [descriptor.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(to, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())
+    sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())
 }
 
 /// Users other than root may look into processes only in a namespace of their own, on machines that restrict ptrace.
-fn namespace() -> Child {
+fn spawn_userns_holder() -> Child {
     let mut holder = Command::new("unshare")
         .args(["-Ur", "sh", "-c", "echo; exec sleep 1000"])
         .stdout(Stdio::piped())
@@ -209,11 +209,11 @@ fn namespace() -> Child {
     holder
 }
 
-fn command_in(users: Option<&Child>, program: &Path) -> Command {
-    let Some(holder) = users else { return Command::new(program) };
-    let mut enter = Command::new("nsenter");
-    enter.args(["--user", "--preserve-credentials", "--target", &holder.id().to_string(), "--"]).arg(program);
-    enter
+fn command_in(userns: Option<&Child>, program: &Path) -> Command {
+    let Some(holder) = userns else { return Command::new(program) };
+    let mut nsenter = Command::new("nsenter");
+    nsenter.args(["--user", "--preserve-credentials", "--target", &holder.id().to_string(), "--"]).arg(program);
+    nsenter
 }
 
 fn first_line(child: &mut Child) -> String {

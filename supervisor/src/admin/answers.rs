@@ -2,7 +2,7 @@
 
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::admin::{Code, Failure};
+use nova_daemon::admin::{ErrorCode, AdminError};
 use nova_model::{Backend, Port};
 use serde::Serialize;
 use serde_json::Value;
@@ -10,42 +10,42 @@ use serde_json::Value;
 use super::protocol::{
     BudgetView, CheckView, ConnectionView, EndpointView, IdentityView, MemoryView, ReadyView, Request,
 };
-use super::{AdminHandles, replay, socket};
-use crate::conn::Live;
-use crate::endpoint::refusals::Refusal;
-use crate::endpoint::{Endpoint, Stage};
+use super::{AdminState, replay, socket};
+use crate::conn::ConnectionInfo;
+use crate::endpoint::refusals::EndpointRejection;
+use crate::endpoint::{Endpoint, EndpointStage};
 
 /// Answers one question. May block: decisions, and a search of the audit log.
-pub(super) fn answer(handles: &AdminHandles, request: Request) -> Result<Value, Failure> {
+pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, AdminError> {
     match request {
-        Request::Instance => json(&handles.instance),
-        Request::Endpoints => json(&endpoints(handles)),
-        Request::Connections => json(&connections(handles)),
-        Request::Policy => json(&handles.feed.status(SystemTime::now())),
-        Request::Ready => json(&ready(handles)),
-        Request::Metrics => json(&handles.parts.measure()),
-        Request::Explain { input } => json(&replay::explain(handles, input)?),
-        Request::ExplainPair { pair, revision } => json(&replay::explain_pair(handles, &pair, revision.as_deref())?),
-        Request::ExplainSocket { pod } => json(&socket::explain(handles, &pod)?),
-        Request::Decide { input } => json(&replay::decide(handles, input)?),
-        Request::Replay { decision_id } => json(&replay::replay(handles, &decision_id)?),
+        Request::Instance => to_json(&state.instance),
+        Request::Endpoints => to_json(&endpoints(state)),
+        Request::Connections => to_json(&connections(state)),
+        Request::Policy => to_json(&state.feed.status(SystemTime::now())),
+        Request::Ready => to_json(&ready(state)),
+        Request::Metrics => to_json(&state.components.collect_metrics()),
+        Request::Explain { input } => to_json(&replay::explain(state, input)?),
+        Request::ExplainPair { pair, revision } => to_json(&replay::explain_pair(state, &pair, revision.as_deref())?),
+        Request::ExplainSocket { pod } => to_json(&socket::explain(state, &pod)?),
+        Request::Decide { input } => to_json(&replay::decide(state, input)?),
+        Request::Replay { decision_id } => to_json(&replay::replay(state, &decision_id)?),
     }
 }
 
-fn json(answer: &impl Serialize) -> Result<Value, Failure> {
-    let failed = |error| Failure::new(Code::Failed, format!("the answer cannot be written: {error}"), "report this");
-    serde_json::to_value(answer).map_err(failed)
+fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
+    let to_failure = |error| AdminError::new(ErrorCode::Failed, format!("the answer cannot be written: {error}"), "report this");
+    serde_json::to_value(response).map_err(to_failure)
 }
 
-fn endpoints(handles: &AdminHandles) -> Vec<EndpointView> {
-    let table = handles.endpoints.load();
-    let refused = handles.endpoints.refusals().rows().into_iter().map(refused_view);
-    let mut views: Vec<_> = table.iter().map(|endpoint| endpoint_view(handles, endpoint)).chain(refused).collect();
+fn endpoints(state: &AdminState) -> Vec<EndpointView> {
+    let table = state.endpoints.load();
+    let rejected = state.endpoints.rejections().list().into_iter().map(rejected_view);
+    let mut views: Vec<_> = table.iter().map(|endpoint| endpoint_view(state, endpoint)).chain(rejected).collect();
     views.sort_by(|a, b| (&a.workload, &a.pod_uid).cmp(&(&b.workload, &b.pod_uid)));
     views
 }
 
-fn endpoint_view(handles: &AdminHandles, endpoint: &Endpoint) -> EndpointView {
+fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
     let spec = endpoint.spec();
     let status = endpoint.status.load_full();
     let (phase, reason, message) =
@@ -69,22 +69,22 @@ fn endpoint_view(handles: &AdminHandles, endpoint: &Endpoint) -> EndpointView {
         ports: spec.workload.ports.iter().map(port).collect(),
         connections: endpoint.open_connections(),
         max_connections: spec.limits.max_connections,
-        memory: endpoint.memory.held(),
-        svid_seconds_left: endpoint.svid.seconds_left(SystemTime::now()),
-        lacks: lacks(handles, endpoint),
+        memory: endpoint.memory.used(),
+        svid_seconds_left: endpoint.svid.ttl_secs(SystemTime::now()),
+        lacks: missing_resources(state, endpoint),
     }
 }
 
-fn lacks(handles: &AdminHandles, endpoint: &Endpoint) -> Vec<String> {
+fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
     let spec = endpoint.spec();
-    let guest = (endpoint.serves_guest() && !endpoint.silence.is_over()).then(|| "guest".to_owned());
-    let absent = spec.credentials.iter().filter(|name| handles.credentials.get(&spec.workload, name).is_err());
+    let guest = (endpoint.serves_guest() && !endpoint.first_contact.has_connected()).then(|| "guest".to_owned());
+    let absent = spec.credentials.iter().filter(|name| state.credentials.get(&spec.workload, name).is_err());
     guest.into_iter().chain(absent.map(|name| format!("credential:{name}"))).collect()
 }
 
 /// An update that was refused. Its pod may have another row: the endpoint as it was before the update.
-fn refused_view(refusal: Refusal) -> EndpointView {
-    let Refusal { pod, generation, phase, reason, message } = refusal;
+fn rejected_view(rejection: EndpointRejection) -> EndpointView {
+    let EndpointRejection { pod, generation, phase, reason, message } = rejection;
     EndpointView {
         workload: String::new(),
         tenant: String::new(),
@@ -92,7 +92,7 @@ fn refused_view(refusal: Refusal) -> EndpointView {
         generation,
         ip: String::new(),
         backend: String::new(),
-        stage: if phase == Refusal::REJECTED { "refused" } else { "waiting" }.to_owned(),
+        stage: if phase == EndpointRejection::REJECTED { "refused" } else { "waiting" }.to_owned(),
         phase: phase.to_owned(),
         reason: reason.to_owned(),
         message,
@@ -105,13 +105,13 @@ fn refused_view(refusal: Refusal) -> EndpointView {
     }
 }
 
-fn stage(stage: Stage) -> &'static str {
+fn stage(stage: EndpointStage) -> &'static str {
     match stage {
-        Stage::Waiting => "waiting",
-        Stage::EgressOnly => "egress only",
-        Stage::Serving => "serving",
-        Stage::Draining => "draining",
-        Stage::Closed => "closed",
+        EndpointStage::Waiting => "waiting",
+        EndpointStage::EgressOnly => "egress only",
+        EndpointStage::Serving => "serving",
+        EndpointStage::Draining => "draining",
+        EndpointStage::Closed => "closed",
     }
 }
 
@@ -119,58 +119,58 @@ fn port(port: &Port) -> String {
     format!("{}:{}/{}/{}", port.name, port.port, port.mode.as_str(), port.protocol.as_str())
 }
 
-fn connections(handles: &AdminHandles) -> Vec<ConnectionView> {
+fn connections(state: &AdminState) -> Vec<ConnectionView> {
     let now = Instant::now();
-    let view = |live: Live| ConnectionView {
-        decision_id: live.decision_id,
-        direction: live.direction.as_str().to_owned(),
-        workload: live.workload,
-        peer: live.peer,
-        what: live.what,
-        age_ms: u64::try_from(now.saturating_duration_since(live.since).as_millis()).unwrap_or(u64::MAX),
+    let view = |info: ConnectionInfo| ConnectionView {
+        decision_id: info.decision_id,
+        direction: info.direction.as_str().to_owned(),
+        workload: info.workload,
+        peer: info.peer,
+        what: info.target,
+        age_ms: u64::try_from(now.saturating_duration_since(info.opened_at).as_millis()).unwrap_or(u64::MAX),
     };
-    handles.connections.list().into_iter().map(view).collect()
+    state.connections.list().into_iter().map(view).collect()
 }
 
-fn ready(handles: &AdminHandles) -> ReadyView {
+fn ready(state: &AdminState) -> ReadyView {
     let check = |(name, problem): (String, Option<String>)| CheckView {
         name,
         ok: problem.is_none(),
         message: problem.unwrap_or_default(),
     };
-    let checks: Vec<_> = handles.parts.needed().map(check).collect();
+    let checks: Vec<_> = state.components.required().map(check).collect();
     ReadyView {
-        node: handles.node.clone(),
+        node: state.node.clone(),
         ready: checks.iter().all(|check| check.ok),
         checks,
-        connections: budget(handles),
-        memory: memory(handles),
-        identity: identity(handles),
-        warnings: handles.parts.warnings(SystemTime::now()),
+        connections: budget(state),
+        memory: memory(state),
+        identity: identity(state),
+        warnings: state.components.warnings(SystemTime::now()),
     }
 }
 
-fn identity(handles: &AdminHandles) -> IdentityView {
-    let source = &handles.identity;
+fn identity(state: &AdminState) -> IdentityView {
+    let source = &state.identity;
     IdentityView {
-        source: handles.identity_source.to_owned(),
+        source: state.identity_source.to_owned(),
         trust_domain: source.trust_bundles().borrow().trust_domain().to_string(),
-        roots_age_seconds: source.age_of_roots().as_secs(),
+        roots_age_seconds: source.roots_age().as_secs(),
     }
 }
 
-fn budget(handles: &AdminHandles) -> BudgetView {
-    let view = handles.endpoints.budget().view();
+fn budget(state: &AdminState) -> BudgetView {
+    let view = state.endpoints.budget().snapshot();
     BudgetView {
         budget: view.connections,
-        open: handles.endpoints.load().iter().map(|endpoint| endpoint.open_connections()).sum(),
+        open: state.endpoints.load().iter().map(|endpoint| endpoint.open_connections()).sum(),
         guaranteed: view.guaranteed,
         shared: view.shared,
         shared_open: view.shared_used,
     }
 }
 
-fn memory(handles: &AdminHandles) -> MemoryView {
-    let memory = handles.endpoints.budget().memory();
-    MemoryView { budget: memory.limit(), held: memory.held() }
+fn memory(state: &AdminState) -> MemoryView {
+    let memory = state.endpoints.budget().memory();
+    MemoryView { budget: memory.limit(), held: memory.used() }
 }

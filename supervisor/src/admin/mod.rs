@@ -14,10 +14,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nova_daemon::admin;
-use nova_daemon::admin::OperatorSocket;
-use nova_daemon::part::Parts;
+use nova_daemon::admin::AdminSocket;
+use nova_daemon::part::ComponentRegistry;
 
-use crate::conn::Registry;
+use crate::conn::ConnectionRegistry;
 use crate::credentials::Credentials;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
@@ -29,12 +29,12 @@ use crate::policy::bundles::BundleFeed;
 ///
 /// # Errors
 /// When the socket cannot be used on this runtime.
-pub async fn serve(socket: &OperatorSocket, handles: AdminHandles, stop: impl Future<Output = ()>) -> io::Result<()> {
-    admin::serve(socket, move |request| answers::answer(&handles, request), stop).await
+pub async fn serve(socket: &AdminSocket, state: AdminState, stop: impl Future<Output = ()>) -> io::Result<()> {
+    admin::serve(socket, move |request| answers::handle(&state, request), stop).await
 }
 
 /// What the answers are made from.
-pub struct AdminHandles {
+pub struct AdminState {
     /// The node's id.
     pub node: String,
     /// The name of this instance.
@@ -48,7 +48,7 @@ pub struct AdminHandles {
     /// The audit log that `replay` searches.
     pub audit_file: PathBuf,
     /// Live connections.
-    pub connections: Arc<Registry>,
+    pub connections: Arc<ConnectionRegistry>,
     /// The sockets of apps that run on the node.
     pub sockets: Arc<AppSockets>,
     /// The credentials of the node.
@@ -58,7 +58,7 @@ pub struct AdminHandles {
     /// See `identity`.
     pub identity_source: &'static str,
     /// Features of this supervisor that some egress rules need, such as `via`.
-    pub abilities: Vec<Arc<str>>,
+    pub capabilities: Vec<Arc<str>>,
     /// The parts of the supervisor: whether they are ready, their warnings and metrics.
-    pub parts: Arc<Parts>,
+    pub components: Arc<ComponentRegistry>,
 }

@@ -17,77 +17,77 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use nova_daemon::broker::keep_listening;
-use nova_proto::broker::{Question, What};
+use nova_daemon::broker::serve_brokered_listener;
+use nova_proto::broker::{BrokerRequest, BrokerOperation};
 use nova_proto::ids::PodUid;
-use nova_proto::uds::{CALL_SOCKET, SocketFile};
+use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
 
-use super::guests::Door;
-use super::task::Task;
+use super::guests::EgressAcceptor;
+use super::task::ScopedTask;
 use crate::endpoint::EndpointSpec;
-use crate::net::pair::Pair;
-use crate::proxy::accept::CallSocket;
+use crate::net::pair::InstancePair;
+use crate::proxy::accept::EgressSocket;
 
 /// Most dependencies with a socket: the folder has room for few files, and the app needs some.
-const MOST: usize = 16;
+const MAX_DEPENDENCY_SOCKETS: usize = 16;
 /// How often the dependencies are looked at, which an order may change, and the other instance, which may be killed.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Accepts on all of them, until it is dropped.
-pub(super) struct CallSockets(#[allow(dead_code, reason = "held for its Drop")] Task);
+pub(super) struct EgressListeners(#[allow(dead_code, reason = "held for its Drop")] ScopedTask);
 
-impl CallSockets {
+impl EgressListeners {
     /// Accepts within the current runtime, on sockets of the broker that listens on `broker`.
-    pub(super) fn open(broker: PathBuf, door: Door, pair: Pair) -> Self {
-        Self(Task::start(follow(broker, Arc::new(door), pair)))
+    pub(super) fn open(broker: PathBuf, acceptor: EgressAcceptor, pair: InstancePair) -> Self {
+        Self(ScopedTask::spawn(reconcile_loop(broker, Arc::new(acceptor), pair)))
     }
 }
 
-async fn follow(broker: PathBuf, door: Arc<Door>, pair: Pair) {
-    let mut open: BTreeMap<SocketFile, Task> = BTreeMap::new();
-    let (mut nameless, mut word) = (BTreeSet::new(), None);
+async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: InstancePair) {
+    let mut open: BTreeMap<SocketFile, ScopedTask> = BTreeMap::new();
+    let (mut warned, mut advertisement) = (BTreeSet::new(), None);
     loop {
-        let (spec, mut stage, serves) = (door.spec(), door.watch_stage(), door.serves_calls());
+        let (spec, mut stage, serves) = (acceptor.spec(), acceptor.watch_stage(), acceptor.serves_calls());
         if !serves {
             // Before the other one is asked: else both could leave the calls to each other.
-            word = None;
+            advertisement = None;
         }
-        let are_left = !serves && pair.are_calls_served(spec.ip).await;
-        let wanted = if are_left { BTreeMap::new() } else { wanted(&spec, &mut nameless) };
-        open.retain(|file, _| wanted.contains_key(file));
-        for (file, on) in wanted {
-            open.entry(file).or_insert_with_key(|file| accept(&broker, &spec.pod_uid, file, &door, on));
+        let defer_to_peer = !serves && pair.peer_serves_egress(spec.ip).await;
+        let desired = if defer_to_peer { BTreeMap::new() } else { desired_sockets(&spec, &mut warned) };
+        open.retain(|file, _| desired.contains_key(file));
+        for (file, socket) in desired {
+            open.entry(file).or_insert_with_key(|file| spawn_listener(&broker, &spec.pod_uid, file, &acceptor, socket));
         }
         if serves {
-            word.get_or_insert_with(|| Task::start(pair.clone().serve_calls(spec.ip).map(drop)));
+            advertisement.get_or_insert_with(|| ScopedTask::spawn(pair.clone().advertise_egress(spec.ip).map(drop)));
         }
-        let _ = tokio::time::timeout(LOOK, stage.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, stage.changed()).await;
     }
 }
 
 /// The sockets that the endpoint should have. Of each that it cannot have, the log says so once.
-fn wanted(spec: &EndpointSpec, nameless: &mut BTreeSet<String>) -> BTreeMap<SocketFile, CallSocket> {
-    let proxy = SocketFile::new(CALL_SOCKET).map(|file| (file, CallSocket::Proxy));
-    let mut wanted: BTreeMap<_, _> = proxy.into_iter().collect();
+fn desired_sockets(spec: &EndpointSpec, warned: &mut BTreeSet<String>) -> BTreeMap<SocketFile, EgressSocket> {
+    let proxy = SocketFile::new(EGRESS_SOCKET).map(|file| (file, EgressSocket::Proxy));
+    let mut desired: BTreeMap<_, _> = proxy.into_iter().collect();
     for dependency in &spec.dependencies {
         let target = format!("{}:{}", dependency.host, dependency.port);
-        let file = SocketFile::to_call(dependency.host.as_str(), dependency.port).filter(|_| wanted.len() <= MOST);
+        let file = SocketFile::for_egress(dependency.host.as_str(), dependency.port).filter(|_| desired.len() <= MAX_DEPENDENCY_SOCKETS);
         if let Some(file) = file {
-            wanted.insert(file, CallSocket::To(target));
-        } else if !nameless.contains(&target) {
+            desired.insert(file, EgressSocket::Dependency(target));
+        } else if !warned.contains(&target) {
             let remedy = "its app can call it on mesh.sock; the first 16 have a socket each, if the name of that fits into 54 bytes";
             tracing::warn!(pod = %spec.pod_uid, dependency = target, "a dependency has no socket of its own: {remedy}");
-            nameless.insert(target);
+            warned.insert(target);
         }
     }
-    wanted
+    desired
 }
 
-fn accept(broker: &Path, pod: &PodUid, file: &SocketFile, door: &Arc<Door>, on: CallSocket) -> Task {
-    let question = Question { what: What::Listen, pod: pod.clone(), file: file.clone() };
-    let (broker, door) = (broker.to_owned(), Arc::clone(door));
-    Task::start(async move {
-        keep_listening(&broker, &question, |listener| Arc::clone(&door).accept_on(listener, on.clone())).await;
+fn spawn_listener(broker: &Path, pod: &PodUid, file: &SocketFile, acceptor: &Arc<EgressAcceptor>, socket: EgressSocket) -> ScopedTask {
+    let request = BrokerRequest { operation: BrokerOperation::Listen, pod: pod.clone(), file: file.clone() };
+    let (broker, acceptor) = (broker.to_owned(), Arc::clone(acceptor));
+    ScopedTask::spawn(async move {
+        serve_brokered_listener(&broker, &request, |listener| Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone())).await;
     })
 }
 
@@ -99,22 +99,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_a_socket_for_the_proxy_and_one_for_each_dependency_that_has_room() {
+    fn lists_proxy_and_dependency_sockets() {
         let mut spec = EndpointSpec::clone(&crate::endpoint::table::tests::endpoint("a", "10.0.0.1", 3).spec());
         let dependency =
             |host: &str| Dependency { host: Host::parse(host).expect("a host"), port: 443, guest_ip: None };
         spec.dependencies = vec![dependency("db.t.nova"), dependency(&"h".repeat(60))];
-        let mut nameless = BTreeSet::new();
-        let wanted = |spec: &EndpointSpec, nameless: &mut _| {
-            super::wanted(spec, nameless)
+        let mut warned = BTreeSet::new();
+        let desired = |spec: &EndpointSpec, warned: &mut _| {
+            super::desired_sockets(spec, warned)
                 .into_iter()
-                .map(|(file, on)| (file.as_str().to_owned(), on))
+                .map(|(file, socket)| (file.as_str().to_owned(), socket))
                 .collect::<Vec<_>>()
         };
-        let to_db = ("mesh.db.t.nova_443.sock".to_owned(), CallSocket::To("db.t.nova:443".to_owned()));
-        assert_eq!(wanted(&spec, &mut nameless), [to_db, (CALL_SOCKET.to_owned(), CallSocket::Proxy)]);
-        assert_eq!(nameless.len(), 1);
+        let to_db = ("mesh.db.t.nova_443.sock".to_owned(), EgressSocket::Dependency("db.t.nova:443".to_owned()));
+        assert_eq!(desired(&spec, &mut warned), [to_db, (EGRESS_SOCKET.to_owned(), EgressSocket::Proxy)]);
+        assert_eq!(warned.len(), 1);
         spec.dependencies = (0..100).map(|number| dependency(&format!("host-{number}"))).collect();
-        assert_eq!(wanted(&spec, &mut nameless).len(), 1 + MOST);
+        assert_eq!(desired(&spec, &mut warned).len(), 1 + MAX_DEPENDENCY_SOCKETS);
     }
 }

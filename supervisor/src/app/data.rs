@@ -14,120 +14,120 @@ use super::inputs::Inputs;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::config::{Config, ResolverConfig};
-use crate::conn::Registry;
-use crate::dial::{Dialer, Outside};
+use crate::conn::ConnectionRegistry;
+use crate::dial::{Dialer, EgressConfig};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Admission, Endpoint};
-use crate::limits::budget::Budget;
+use crate::limits::budget::ConnectionBudget;
 use crate::limits::memory;
 use crate::net::apps::AppSockets;
 use crate::net::dns::Resolver;
-use crate::net::guest::LinkPorts;
+use crate::net::guest::AppConnector;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::policy::active::PolicyCell;
-use crate::proxy::accept::{CallSocket, Service};
-use crate::proxy::egress::{Egress, Presence};
-use crate::proxy::ingress::{Ingress, KnownBy};
-use crate::proxy::serve::Thread;
-use crate::tls::{PeerVerifier, Versions};
+use crate::proxy::accept::{EgressSocket, Service};
+use crate::proxy::egress::{Egress, PresenceSender};
+use crate::proxy::ingress::{Ingress, AuthnContext};
+use crate::proxy::serve::WorkerContext;
+use crate::tls::{PeerVerifier, TlsVersions};
 
 /// What all data-plane threads share. To handle a request they only read it, and take no lock.
 #[derive(Clone)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     pub(super) endpoints: Arc<EndpointTable>,
     pub(super) policy: Arc<PolicyCell>,
     pub(super) audit: Arc<AuditSink>,
-    pub(super) registry: Arc<Registry>,
+    pub(super) registry: Arc<ConnectionRegistry>,
     pub(super) inputs: Inputs,
-    pub(super) links: LinkPorts,
+    pub(super) links: AppConnector,
     verifier: Arc<PeerVerifier>,
     guard: AddressGuard,
     resolver: ResolverConfig,
-    versions: Versions,
-    presence_news: Presence,
+    versions: TlsVersions,
+    presence_tx: PresenceSender,
 }
 
-impl Shared {
+impl SharedState {
     pub(super) fn open(
         config: &Config,
         inputs: Inputs,
-        budget: Arc<Budget>,
-        presence_news: Presence,
+        budget: Arc<ConnectionBudget>,
+        presence_tx: PresenceSender,
     ) -> Result<Self, AppError> {
         let audit = AuditSink::open(&config.audit, &config.node)
             .map_err(|source| AppError::Audit { path: config.audit.file.clone(), source })?;
         Ok(Self {
-            endpoints: Arc::new(EndpointTable::within(budget)),
+            endpoints: Arc::new(EndpointTable::with_budget(budget)),
             policy: Arc::default(),
             audit,
             registry: Arc::default(),
             verifier: PeerVerifier::with_grace(Arc::clone(inputs.trust.cell()), config.trust.peer_grace),
             inputs,
-            links: LinkPorts {
+            links: AppConnector {
                 root: config.guests.root.clone(),
                 guest_port: config.guests.guest_port,
                 sockets: Arc::new(AppSockets::new(config.sockets.clone())),
             },
             guard: AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone()),
             resolver: config.resolver.clone(),
-            versions: if config.egress.tls12 { Versions::Tls12Too } else { Versions::Tls13 },
-            presence_news,
+            versions: if config.egress.tls12 { TlsVersions::Tls12And13 } else { TlsVersions::Tls13 },
+            presence_tx,
         })
     }
 }
 
 /// One thread's services.
-pub(super) struct DataService {
+pub(super) struct WorkerService {
     ingress: Rc<Ingress>,
     egress: Rc<Egress>,
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
 }
 
-impl DataService {
+impl WorkerService {
     /// Makes the services of this thread, on its runtime.
-    pub(super) fn new(shared: Shared) -> io::Result<Self> {
-        let Shared { endpoints, policy, registry, inputs, .. } = shared;
+    pub(super) fn new(shared: SharedState) -> io::Result<Self> {
+        let SharedState { endpoints, policy, registry, inputs, .. } = shared;
         // Every record changes the reference count of the sink, so each thread has a count of its own.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
         let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), inputs.credentials);
-        let decider = Rc::new(decider.able(inputs.parents.abilities()));
-        let outside = Outside {
+        let decider = Rc::new(decider.with_features(inputs.parents.features()));
+        let egress_config = EgressConfig {
             parents: inputs.parents,
             trust: Arc::clone(inputs.trust.cell()),
             versions: shared.versions,
             guard: shared.guard,
             resolver: Resolver::new(&shared.resolver)?,
         };
-        let dialer = Rc::new(Dialer::new(endpoints, shared.links, outside));
-        let thread = Thread { decider, dialer: Rc::clone(&dialer), audit: Arc::clone(&audit), policy, registry };
-        let known_by = KnownBy { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
-        let ingress = Rc::new(Ingress::new(thread.clone(), known_by));
-        let egress = Rc::new(Egress::new(thread, shared.presence_news, inputs.pod_cas));
+        let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
+        let context = WorkerContext { decider, dialer: Rc::clone(&dialer), audit: Arc::clone(&audit), policy, registry };
+        let authn = AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
+        let ingress = Rc::new(Ingress::new(context.clone(), authn));
+        let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas));
         Ok(Self { ingress, egress, dialer, audit })
     }
 }
 
-impl Service for DataService {
-    fn tcp(
+impl Service for WorkerService {
+    fn serve_inbound(
         self: Rc<Self>,
         endpoint: Arc<Endpoint>,
         port: OpenPort,
         stream: TcpStream,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
     ) -> impl Future<Output = ()> + 'static {
-        Rc::clone(&self.ingress).serve(endpoint, port, stream, from)
+        Rc::clone(&self.ingress).serve(endpoint, port, stream, peer_addr)
     }
 
-    fn guest(
+    fn serve_outbound(
         self: Rc<Self>,
         admission: Admission,
-        turn: Duration,
+        delay: Duration,
         stream: UnixStream,
-        on: Option<CallSocket>,
+        socket: Option<EgressSocket>,
     ) -> impl Future<Output = ()> + 'static {
-        Rc::clone(&self.egress).serve(admission, turn, stream, on)
+        Rc::clone(&self.egress).serve(admission, delay, stream, socket)
     }
 
     fn tick(&self) {

@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::part::Part;
+use nova_daemon::part::Component;
 
 use crate::endpoint::Endpoint;
 use crate::endpoint::table::EndpointTable;
-use crate::identity::{Ending, PodCas};
+use crate::identity::{CaExpiry, PodCaIssuer};
 
 /// Watches the CAs of all pods.
-pub(super) struct PodCaEndings {
-    pod_cas: Arc<PodCas>,
+pub(super) struct PodCaExpiryMonitor {
+    pod_cas: Arc<PodCaIssuer>,
     endpoints: Arc<EndpointTable>,
 }
 
-impl PodCaEndings {
-    pub(super) fn new(pod_cas: &Arc<PodCas>, endpoints: &Arc<EndpointTable>) -> Self {
+impl PodCaExpiryMonitor {
+    pub(super) fn new(pod_cas: &Arc<PodCaIssuer>, endpoints: &Arc<EndpointTable>) -> Self {
         Self { pod_cas: Arc::clone(pod_cas), endpoints: Arc::clone(endpoints) }
     }
 }
 
-impl Part for PodCaEndings {
+impl Component for PodCaExpiryMonitor {
     fn name(&self) -> String {
         "interception".to_owned()
     }
@@ -31,22 +31,22 @@ impl Part for PodCaEndings {
         if self.pod_cas.has_operator_root() {
             return Vec::new();
         }
-        self.endpoints.load().iter().filter_map(|endpoint| warning(endpoint, now)).collect()
+        self.endpoints.load().iter().filter_map(|endpoint| expiry_warning(endpoint, now)).collect()
     }
 }
 
-fn warning(endpoint: &Arc<Endpoint>, now: SystemTime) -> Option<String> {
+fn expiry_warning(endpoint: &Arc<Endpoint>, now: SystemTime) -> Option<String> {
     let time = |time| humantime::format_rfc3339_seconds(time).to_string();
-    let ending = endpoint.pod_ca.ending(now)?;
+    let expiry = endpoint.pod_ca.expiry(now)?;
     let spec = endpoint.spec();
-    let what = format!("the CA that intercepts for {} ({})", spec.workload.id, spec.pod_uid);
-    Some(match ending {
-        Ending::Over => format!("{what} is over, and its guest has not installed another: restart the pod"),
-        Ending::Last { ends } => {
-            format!("{what} ends at {}, and its guest has not installed another: restart the pod", time(ends))
+    let subject = format!("the CA that intercepts for {} ({})", spec.workload.id, spec.pod_uid);
+    Some(match expiry {
+        CaExpiry::Expired => format!("{subject} is over, and its guest has not installed another: restart the pod"),
+        CaExpiry::NoSuccessor { expires_at: ends } => {
+            format!("{subject} ends at {}, and its guest has not installed another: restart the pod", time(ends))
         }
-        Ending::Followed { ends, by } => format!(
-            "{what} ends at {}: programs in it that started before {} must be restarted by then",
+        CaExpiry::HasSuccessor { expires_at: ends, successor_created_at: by } => format!(
+            "{subject} ends at {}: programs in it that started before {} must be restarted by then",
             time(ends),
             time(by)
         ),

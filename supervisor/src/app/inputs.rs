@@ -5,31 +5,31 @@ use std::error::Error;
 use std::sync::Arc;
 
 use nova_daemon::causes;
-use nova_daemon::part::Part;
+use nova_daemon::part::Component;
 
-use super::trust::Trust;
+use super::trust::TrustManager;
 use crate::config::{Config, InterceptionConfig, Mode};
 use crate::credentials::Credentials;
-use crate::dial::Parents;
-use crate::identity::{DevCa, IdentityError, IdentitySource, PodCas};
-use crate::jwt::{Issuers, KeyError, Timing};
+use crate::dial::ParentProxies;
+use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
+use crate::jwt::{TokenIssuers, JwksError, RefreshTiming};
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
 
 #[derive(Clone)]
 pub(super) struct Inputs {
     pub(super) identity: Arc<dyn IdentitySource>,
-    pub(super) trust: Arc<Trust>,
+    pub(super) trust: Arc<TrustManager>,
     pub(super) certificates: Arc<Certificates>,
-    pub(super) tokens: Arc<Issuers>,
-    pub(super) pod_cas: Arc<PodCas>,
+    pub(super) tokens: Arc<TokenIssuers>,
+    pub(super) pod_cas: Arc<PodCaIssuer>,
     pub(super) credentials: Arc<Credentials>,
-    pub(super) parents: Arc<Parents>,
+    pub(super) parents: Arc<ParentProxies>,
 }
 
 /// Mistakes, each with its section.
 #[derive(Default)]
-struct Mistakes(Vec<String>);
+struct Diagnostics(Vec<String>);
 
 impl Inputs {
     /// Opens everything that the configuration names. `dev_ca` gives the CA of the dev identity source.
@@ -37,20 +37,20 @@ impl Inputs {
     /// # Errors
     /// Every mistake, as a sentence with its section and what to do.
     pub(super) fn open(config: &Config, dev_ca: impl FnOnce() -> Result<DevCa, String>) -> Result<Self, Vec<String>> {
-        let mut mistakes = Mistakes::default();
+        let mut diagnostics = Diagnostics::default();
         let identity = config.identity.open(config.node.mode == Mode::Dev, dev_ca);
-        let identity = mistakes.note("[identity]", identity);
-        let trust = identity.clone().map(|source| Trust::open(source, config.trust.clone()).map_err(with_causes));
-        let trust = trust.and_then(|opened| mistakes.note("[identity]", opened));
+        let identity = diagnostics.record("[identity]", identity);
+        let trust = identity.clone().map(|source| TrustManager::open(source, config.trust.clone()).map_err(error_chain));
+        let trust = trust.and_then(|result| diagnostics.record("[identity]", result));
         let certificates =
-            mistakes.note("[[certificates]]", Certificates::open(&config.certificates).map_err(with_causes));
-        let tokens = tokens(config, identity.as_deref()).map_err(with_causes);
-        let tokens = mistakes.note("[[tokens]]", tokens);
-        let pod_cas = mistakes.note("[interception]", pod_cas(&config.interception).map_err(with_causes));
+            diagnostics.record("[[certificates]]", Certificates::open(&config.certificates).map_err(error_chain));
+        let tokens = open_issuers(config, identity.as_deref()).map_err(error_chain);
+        let tokens = diagnostics.record("[[tokens]]", tokens);
+        let pod_cas = diagnostics.record("[interception]", open_pod_cas(&config.interception).map_err(error_chain));
         let credentials =
-            mistakes.note("[credentials]", Credentials::open(config.credentials.as_ref()).map_err(with_causes));
-        let parents = mistakes.note("[[proxies]]", Parents::open(&config.egress).map_err(with_causes));
-        let all = || {
+            diagnostics.record("[credentials]", Credentials::open(config.credentials.as_ref()).map_err(error_chain));
+        let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress).map_err(error_chain));
+        let assemble = || {
             Some(Self {
                 identity: identity?,
                 trust: trust?.into(),
@@ -61,52 +61,52 @@ impl Inputs {
                 parents: parents?.into(),
             })
         };
-        all().ok_or(mistakes.0)
+        assemble().ok_or(diagnostics.0)
     }
 
     /// The inputs that follow files or warn the operator.
-    pub(super) fn parts(&self) -> Vec<Arc<dyn Part>> {
-        let mut all: Vec<Arc<dyn Part>> = vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _];
-        all.extend(self.certificates.iter().map(|certificate| Arc::clone(certificate) as _));
-        all.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
-        all.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));
-        all.push(Arc::clone(&self.pod_cas) as _);
-        all
+    pub(super) fn components(&self) -> Vec<Arc<dyn Component>> {
+        let mut components: Vec<Arc<dyn Component>> = vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _];
+        components.extend(self.certificates.iter().map(|certificate| Arc::clone(certificate) as _));
+        components.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
+        components.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));
+        components.push(Arc::clone(&self.pod_cas) as _);
+        components
     }
 
     /// Starts the tasks of those inputs that follow more than files.
-    pub(super) fn follow(&self) {
-        tokio::spawn(Arc::clone(&self.identity).follow());
-        tokio::spawn(Arc::clone(&self.trust).follow_source());
-        tokio::spawn(Arc::clone(&self.tokens).follow(Timing::default()));
+    pub(super) fn spawn_watchers(&self) {
+        tokio::spawn(Arc::clone(&self.identity).run());
+        tokio::spawn(Arc::clone(&self.trust).watch_source());
+        tokio::spawn(Arc::clone(&self.tokens).refresh_keys(RefreshTiming::default()));
     }
 }
 
-impl Mistakes {
-    fn note<T>(&mut self, section: &str, opened: Result<T, String>) -> Option<T> {
-        opened.map_err(|problem| self.0.push(format!("{section}: {problem}"))).ok()
+impl Diagnostics {
+    fn record<T>(&mut self, section: &str, result: Result<T, String>) -> Option<T> {
+        result.map_err(|message| self.0.push(format!("{section}: {message}"))).ok()
     }
 }
 
 /// An error with its causes.
 #[must_use]
-pub fn with_causes(error: impl Error) -> String {
-    causes::on_one_line(&error)
+pub fn error_chain(error: impl Error) -> String {
+    causes::format_error_chain(&error)
 }
 
 /// The configured issuers, and our own trust domain if the identity source knows its keys.
-fn tokens(config: &Config, identity: Option<&dyn IdentitySource>) -> Result<Issuers, KeyError> {
+fn open_issuers(config: &Config, identity: Option<&dyn IdentitySource>) -> Result<TokenIssuers, JwksError> {
     let guard = AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone());
-    let issuers = Issuers::open(&config.tokens, &guard)?;
+    let issuers = TokenIssuers::open(&config.tokens, &guard)?;
     match identity.and_then(IdentitySource::token_keys) {
         None => Ok(issuers),
         Some(keys) => issuers.with_svids(config.identity.trust_domain(), keys),
     }
 }
 
-fn pod_cas(config: &InterceptionConfig) -> Result<PodCas, IdentityError> {
+fn open_pod_cas(config: &InterceptionConfig) -> Result<PodCaIssuer, IdentityError> {
     match &config.intermediate {
-        None => Ok(PodCas::self_signed(config.lifetime)),
-        Some((chain, key)) => PodCas::signed_by(chain, key, config.lifetime),
+        None => Ok(PodCaIssuer::self_signed(config.lifetime)),
+        Some((chain, key)) => PodCaIssuer::signed_by(chain, key, config.lifetime),
     }
 }

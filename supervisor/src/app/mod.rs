@@ -29,31 +29,31 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nova_daemon::admin::{OperatorSocket, SocketError};
-use nova_daemon::part::{Part, Parts};
+use nova_daemon::admin::{AdminSocket, AdminSocketError};
+use nova_daemon::part::{Component, ComponentRegistry};
 use nova_daemon::privileges::{self, CapabilitySet};
-use nova_daemon::process::Ending;
+use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{Confinement, SandboxError};
 use nova_daemon::watchdog::Watchdog;
 use nova_daemon::{clock, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
-use self::data::{DataService, Shared};
-use self::inputs::{Inputs, with_causes};
-use self::parts::Stopping;
-use crate::admin::{self, AdminHandles};
-use crate::audit::{self, AuditSink, Leftovers};
+use self::data::{WorkerService, SharedState};
+use self::inputs::{Inputs, error_chain};
+use self::parts::ShutdownFlag;
+use crate::admin::{self, AdminState};
+use crate::audit::{self, AuditSink, LostStreamScan};
 use crate::config::{Config, EndpointSource, RouteConfig};
-use crate::control::client::{Client, Introduction};
-use crate::control::{Control, PolicyView, Services, Timing};
+use crate::control::client::{AgentClient, InstanceInfo};
+use crate::control::{ControlHandle, PolicyView, Services, Timing};
 use crate::identity::{DevCa, IdentityConfig};
-use crate::limits::budget::Budget;
+use crate::limits::budget::ConnectionBudget;
 use crate::limits::memory;
-use crate::net::pair::Pair;
-use crate::net::routes::{RouteHelper, Routes, refuse_forwarding};
+use crate::net::pair::InstancePair;
+use crate::net::routes::{RouteHelper, Routes, ensure_forwarding_disabled};
 use crate::net::run_dir::{RunDir, RunDirError};
-use crate::net::slot::{Slot, SlotError};
+use crate::net::slot::{SlotLock, SlotError};
 use crate::policy::bundles::{BundleFeed, BundleStore};
 use crate::proxy::accept::Workers;
 
@@ -74,7 +74,7 @@ pub enum AppError {
     RunDir(#[from] RunDirError),
     /// Mistakes that would keep the supervisor from serving, found before it changed anything.
     #[error("{}", .0.join("\n"))]
-    Mistakes(Vec<String>),
+    Diagnostics(Vec<String>),
     /// The bundle store.
     #[error("bundle store")]
     Store(#[from] crate::policy::bundles::StoreError),
@@ -83,7 +83,7 @@ pub enum AppError {
     Slot(#[from] SlotError),
     /// The operator's socket.
     #[error("operator's socket")]
-    Operator(#[from] SocketError),
+    AdminSocket(#[from] AdminSocketError),
     /// The audit log.
     #[error("the audit log {path} cannot be opened; create its folder, or correct [audit] file")]
     Audit {
@@ -95,7 +95,7 @@ pub enum AppError {
     },
     /// The supervisor stopped while lines of the audit log could not be written.
     #[error("{lines} lines are missing in the audit log {path}, which could not be written; free space on its disk")]
-    Unrecorded {
+    AuditRecordsLost {
         /// How many.
         lines: u64,
         /// The file.
@@ -115,47 +115,47 @@ pub enum AppError {
 /// [`AppError`] when something that it cannot do without is missing.
 pub fn run(config: Config) -> Result<(), AppError> {
     let started = Instant::now();
-    sys::give_memory_back();
-    crate::protocol::headers::add_identity(&config.identity_headers);
-    let files = privileges::raise_file_limit().map_err(system("raising the limit of open files"))?;
-    let budget = Budget::of(files, memory::for_connections());
-    let unconfined = preflight::unconfined(&config);
+    sys::pin_trim_threshold();
+    crate::protocol::headers::register_identity_headers(&config.identity_headers);
+    let max_open_files = privileges::raise_file_limit().map_err(system_error("raising the limit of open files"))?;
+    let budget = ConnectionBudget::from_limits(max_open_files, memory::connection_memory_limit());
+    let unconfined = preflight::check_confinement(&config);
     if !unconfined.is_empty() {
-        return Err(AppError::Mistakes(unconfined));
+        return Err(AppError::Diagnostics(unconfined));
     }
     // Handing it to another user takes privileges, and the route helper runs in it. Otherwise a failed start creates nothing.
     if config.node.run_as.is_some() || matches!(config.routes, RouteConfig::Managed { .. }) {
         RunDir::open(&config.run_dir, config.node.run_as)?;
     }
-    let routes = Arc::new(routes(&config)?);
+    let routes = Arc::new(setup_routes(&config)?);
     privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)?;
     // Checked after privileges are dropped, as the user who will need the files.
-    if !preflight::wrong_files(&config).is_empty() {
-        return Err(AppError::Mistakes(preflight::mistakes(&config)));
+    if !preflight::check_files(&config).is_empty() {
+        return Err(AppError::Diagnostics(preflight::diagnostics(&config)));
     }
     let mut certificate = None;
-    let dev_ca = || handed_over_ca(&config.identity).inspect(|ca| certificate = Some(ca.certificate_pem()));
-    let inputs = Inputs::open(&config, dev_ca).map_err(AppError::Mistakes)?;
-    let pair = Pair { slot: config.node.slot, run_dir: RunDir::open(&config.run_dir, None)? };
+    let dev_ca = || load_dev_ca(&config.identity).inspect(|ca| certificate = Some(ca.certificate_pem()));
+    let inputs = Inputs::open(&config, dev_ca).map_err(AppError::Diagnostics)?;
+    let pair = InstancePair { slot: config.node.slot, run_dir: RunDir::open(&config.run_dir, None)? };
     let confinement = confine(&config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("control")
         .enable_all()
         .build()
-        .map_err(system("starting the control runtime"))?;
-    let outcome =
-        runtime.block_on(serve(&config, inputs, certificate, Process { started, budget, routes, pair, confinement }));
+        .map_err(system_error("starting the control runtime"))?;
+    let result =
+        runtime.block_on(serve(&config, inputs, certificate, ProcessState { started, budget, routes, pair, confinement }));
     runtime.shutdown_background();
-    outcome
+    result
 }
 
 /// The state that is set up before the first thread starts.
-struct Process {
+struct ProcessState {
     started: Instant,
-    budget: Arc<Budget>,
+    budget: Arc<ConnectionBudget>,
     routes: Arc<Routes>,
-    pair: Pair,
+    pair: InstancePair,
     confinement: Confinement,
 }
 
@@ -166,70 +166,70 @@ fn confine(config: &Config) -> Result<Confinement, AppError> {
     Ok(sandbox::from_config(config).enter()?)
 }
 
-async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process: Process) -> Result<(), AppError> {
-    let Process { started, budget, routes, pair, confinement } = process;
-    let mut ending = Ending::watch().map_err(system("watching for signals"))?;
-    inputs.follow();
-    let (presence_news, guests) = mpsc::unbounded_channel();
-    let shared = Shared::open(config, inputs, budget, presence_news)?;
+async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process: ProcessState) -> Result<(), AppError> {
+    let ProcessState { started, budget, routes, pair, confinement } = process;
+    let mut shutdown_signal = ShutdownSignal::install().map_err(system_error("watching for signals"))?;
+    inputs.spawn_watchers();
+    let (presence_tx, presence_rx) = mpsc::unbounded_channel();
+    let shared = SharedState::open(config, inputs, budget, presence_tx)?;
     let (credentials, identity) = (Arc::clone(&shared.inputs.credentials), Arc::clone(&shared.inputs.identity));
-    tokio::spawn(credentials.follow(Arc::clone(&shared.endpoints), identity));
+    tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
     // What else an instance must have for itself, before it opens anything that callers or guests would notice.
     let dedicated = config.node.dedicated.as_ref().map(|workload| workload.as_str());
-    let _slot = Slot::take(&pair.run_dir, config.guests.host_port, dedicated)?;
-    let operator = OperatorSocket::bind(&config.admin_socket)?;
+    let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated)?;
+    let admin_socket = AdminSocket::bind(&config.admin_socket)?;
     // The store is ours now: a second supervisor with the same configuration has ended there, and changed nothing.
     if let (IdentityConfig::Dev { bundle_out: Some(path), .. }, Some(certificate)) = (&config.identity, dev_ca) {
-        std::fs::write(path, certificate).map_err(system("writing bundle_out of [identity]"))?;
+        std::fs::write(path, certificate).map_err(system_error("writing bundle_out of [identity]"))?;
     }
     // So is the log, and no stream was opened yet.
-    let (left, audit) = (Leftovers::of(&config.audit.file), Arc::clone(&shared.audit));
-    tokio::task::spawn_blocking(move || left.tell(&audit));
+    let (leftovers, audit) = (LostStreamScan::new(&config.audit.file), Arc::clone(&shared.audit));
+    tokio::task::spawn_blocking(move || leftovers.write_lost_records(&audit));
     let (plane, workers) = start_data_plane(config, &shared, pair.clone())?;
-    tokio::spawn(hand_over_lines(Arc::clone(&shared.audit)));
-    tokio::spawn(instances::follow_log(Arc::clone(&shared.audit), Arc::clone(&shared.policy)));
-    tokio::spawn(clock::tell_jumps());
-    tokio::spawn(memory::give_back(Arc::clone(shared.endpoints.budget().memory())));
-    let strangers = plane.strangers();
-    let control = start_control(config, &shared, Arc::clone(&routes), plane, pair, guests);
-    let stopping = Arc::new(Stopping::default());
+    tokio::spawn(tick_audit_sink(Arc::clone(&shared.audit)));
+    tokio::spawn(instances::watch_audit_log(Arc::clone(&shared.audit), Arc::clone(&shared.policy)));
+    tokio::spawn(clock::log_clock_jumps());
+    tokio::spawn(memory::trim_periodically(Arc::clone(shared.endpoints.budget().memory())));
+    let unknown_cids = plane.unknown_cids();
+    let control = start_control(config, &shared, Arc::clone(&routes), plane, pair, presence_rx);
+    let stopping = Arc::new(ShutdownFlag::default());
     let pressure = Arc::new(workers.pressure().clone());
-    let running: [Arc<dyn Part>; 6] =
-        [Arc::clone(&feed) as _, pressure, strangers, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
-    let parts = Parts::new(parts::all(config, &shared, running));
-    tokio::spawn(Arc::clone(&parts).follow());
-    let handles = operators_view(config, &shared, feed, parts);
-    let starting = tokio::spawn(start::tell_time_to_serving(started, Arc::clone(&shared.endpoints)));
-    tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %operator.path().display(), "serving");
+    let running: [Arc<dyn Component>; 6] =
+        [Arc::clone(&feed) as _, pressure, unknown_cids, routes, Arc::clone(&stopping) as _, Arc::new(confinement)];
+    let components = ComponentRegistry::new(parts::all(config, &shared, running));
+    tokio::spawn(Arc::clone(&components).watch());
+    let admin_state = build_admin_state(config, &shared, feed, components);
+    let startup_timer = tokio::spawn(start::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
+    tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
     let stopped = async {
-        ending.wait().await;
+        shutdown_signal.wait().await;
         stopping.begin();
-        starting.abort();
+        startup_timer.abort();
         tracing::info!("stopping: endpoints drain");
         control.shutdown().await;
     };
-    let served = admin::serve(&operator, handles, stopped).await;
+    let serve_result = admin::serve(&admin_socket, admin_state, stopped).await;
     // Last: what the threads have recorded, and not handed over yet, must reach the file.
     workers.stop().await;
     // If this task panics, the supervisor's log says so; the audit lines of the other threads are safe.
-    let _ = tokio::spawn(flush(Arc::clone(&shared.audit))).await;
-    let recorded = all_recorded(&shared.audit, &config.audit.file).inspect_err(|error| tracing::error!("{error}"));
-    served.map_err(system("serving the operator's socket"))?;
-    recorded
+    let _ = tokio::spawn(flush_audit(Arc::clone(&shared.audit))).await;
+    let audit_result = ensure_audit_flushed(&shared.audit, &config.audit.file).inspect_err(|error| tracing::error!("{error}"));
+    serve_result.map_err(system_error("serving the operator's socket"))?;
+    audit_result
 }
 
-fn system(doing: &'static str) -> impl FnOnce(io::Error) -> AppError {
-    move |error| AppError::System(doing, error)
+fn system_error(context: &'static str) -> impl FnOnce(io::Error) -> AppError {
+    move |error| AppError::System(context, error)
 }
 
-fn routes(config: &Config) -> Result<Routes, AppError> {
+fn setup_routes(config: &Config) -> Result<Routes, AppError> {
     Ok(match &config.routes {
         RouteConfig::Managed { subnets } => {
             Routes::Managed(RouteHelper::spawn(&config.run_dir, config.node.slot, subnets)?)
         }
         RouteConfig::External => {
-            refuse_forwarding()?;
+            ensure_forwarding_disabled()?;
             Routes::External
         }
         RouteConfig::None => Routes::None,
@@ -237,24 +237,24 @@ fn routes(config: &Config) -> Result<Routes, AppError> {
 }
 
 /// The CA of the dev source: the one that was handed over, or a new one.
-fn handed_over_ca(config: &IdentityConfig) -> Result<DevCa, String> {
-    let IdentityConfig::Dev { ca_fd: Some(fd), .. } = config else { return DevCa::generate().map_err(with_causes) };
+fn load_dev_ca(config: &IdentityConfig) -> Result<DevCa, String> {
+    let IdentityConfig::Dev { ca_fd: Some(fd), .. } = config else { return DevCa::generate().map_err(error_chain) };
     let fd = sys::take_inherited_fd(*fd).map_err(|error| format!("ca_fd names no inherited descriptor: {error}"))?;
-    DevCa::from_fd(fd).map_err(with_causes)
+    DevCa::from_fd(fd).map_err(error_chain)
 }
 
 /// Whether every line reached the file.
-fn all_recorded(audit: &AuditSink, path: &std::path::Path) -> Result<(), AppError> {
-    match audit.flush().map(|held| held + audit.lost()) {
+fn ensure_audit_flushed(audit: &AuditSink, path: &std::path::Path) -> Result<(), AppError> {
+    match audit.flush().map(|pending| pending + audit.lost()) {
         Some(0) => Ok(()),
-        Some(lines) => Err(AppError::Unrecorded { lines, path: path.to_owned() }),
+        Some(lines) => Err(AppError::AuditRecordsLost { lines, path: path.to_owned() }),
         None => Err(AppError::AuditStuck(path.to_owned())),
     }
 }
 
 /// Hands over the audit lines of the control thread, which writes some as well: it refuses guests.
-async fn hand_over_lines(audit: Arc<AuditSink>) {
-    let mut ticks = tokio::time::interval(audit::FLUSH_EVERY);
+async fn tick_audit_sink(audit: Arc<AuditSink>) {
+    let mut ticks = tokio::time::interval(audit::FLUSH_INTERVAL);
     loop {
         ticks.tick().await;
         audit.tick();
@@ -262,36 +262,36 @@ async fn hand_over_lines(audit: Arc<AuditSink>) {
 }
 
 /// Writes the audit lines of the thread that this task runs on.
-async fn flush(audit: Arc<AuditSink>) {
+async fn flush_audit(audit: Arc<AuditSink>) {
     let _ = audit.flush();
 }
 
-fn open_feed(config: &Config, shared: &Shared) -> Result<Arc<BundleFeed>, AppError> {
+fn open_feed(config: &Config, shared: &SharedState) -> Result<Arc<BundleFeed>, AppError> {
     let (policy, trust) = (Arc::clone(&shared.policy), Arc::clone(&shared.inputs.trust));
-    let on_activate = Box::new(move |policy: &_| trust.follow_policy(policy));
+    let on_activate = Box::new(move |policy: &_| trust.apply_policy(policy));
     let feed = BundleFeed::open(&config.policy, &config.node.id, policy, on_activate)?;
-    let feed = Arc::new(feed.of(config.identity.trust_domain()).dedicated_to(config.node.dedicated.clone()));
+    let feed = Arc::new(feed.with_trust_domain(config.identity.trust_domain()).dedicated_to(config.node.dedicated.clone()));
     feed.start(SystemTime::now());
     tokio::spawn(Arc::clone(&feed).watch());
     Ok(feed)
 }
 
-fn start_data_plane(config: &Config, shared: &Shared, pair: Pair) -> Result<(plane::Plane, Workers), AppError> {
-    let for_threads = shared.clone();
-    let workers = Workers::start(config.node.workers, move || DataService::new(for_threads.clone()))
-        .map_err(system("starting the data plane"))?;
-    let plane = plane::Plane::new(workers.clone(), shared, config, pair);
+fn start_data_plane(config: &Config, shared: &SharedState, pair: InstancePair) -> Result<(plane::NodeDataPlane, Workers), AppError> {
+    let worker_state = shared.clone();
+    let workers = Workers::start(config.node.workers, move || WorkerService::new(worker_state.clone()))
+        .map_err(system_error("starting the data plane"))?;
+    let plane = plane::NodeDataPlane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
-        plane.listen_vsock().map_err(system("listening on AF_VSOCK"))?;
+        plane.listen_vsock().map_err(system_error("listening on AF_VSOCK"))?;
     }
-    if let Some(watchdog) = Watchdog::from_environment().map_err(system("reading NOTIFY_SOCKET and WATCHDOG_USEC"))? {
-        tokio::spawn(show_life(watchdog, workers.clone()));
+    if let Some(watchdog) = Watchdog::from_environment().map_err(system_error("reading NOTIFY_SOCKET and WATCHDOG_USEC"))? {
+        tokio::spawn(feed_watchdog(watchdog, workers.clone()));
     }
     Ok((plane, workers))
 }
 
 /// For as long as this thread and all those of the data plane run.
-async fn show_life(watchdog: Watchdog, workers: Workers) {
+async fn feed_watchdog(watchdog: Watchdog, workers: Workers) {
     while workers.are_alive().await {
         watchdog.feed().await;
     }
@@ -299,14 +299,14 @@ async fn show_life(watchdog: Watchdog, workers: Workers) {
 
 fn start_control(
     config: &Config,
-    shared: &Shared,
+    shared: &SharedState,
     routes: Arc<Routes>,
-    plane: plane::Plane,
-    pair: Pair,
-    guests: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
-) -> Control {
+    plane: plane::NodeDataPlane,
+    pair: InstancePair,
+    presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
+) -> ControlHandle {
     let timing = Timing::default();
-    let (control, service) = Control::new(Services {
+    let (control, service) = ControlHandle::new(Services {
         plane: Arc::new(plane),
         identity: Arc::clone(&shared.inputs.identity),
         credentials: Arc::clone(&shared.inputs.credentials),
@@ -318,13 +318,13 @@ fn start_control(
         timing,
     });
     tokio::spawn(service);
-    tokio::spawn(tell_presence(guests, control.clone()));
+    tokio::spawn(forward_presence(presence_rx, control.clone()));
     match &config.endpoints {
         EndpointSource::Control { socket, novalet_uid } => {
-            let client = Client {
+            let client = AgentClient {
                 socket: socket.clone(),
-                novalet_uid: *novalet_uid,
-                introduction: Introduction {
+                agent_uid: *novalet_uid,
+                instance_info: InstanceInfo {
                     instance: config.node.instance.clone(),
                     slot: config.node.slot,
                     dedicated: config.node.dedicated.clone(),
@@ -336,25 +336,25 @@ fn start_control(
             tokio::spawn(client.run());
         }
         EndpointSource::File { path } => {
-            tokio::spawn(instances::count(pair, path.clone(), control.clone()));
+            tokio::spawn(instances::watch_instance_count(pair, path.clone(), control.clone()));
             tokio::spawn(preflight::endpoints_file(config, path).run(control.clone()));
         }
     }
     control
 }
 
-async fn tell_presence(mut guests: mpsc::UnboundedReceiver<(PodUid, u64, bool)>, control: Control) {
-    while let Some((pod, generation, is_there)) = guests.recv().await {
-        if is_there {
-            control.presence_back(&pod, generation);
+async fn forward_presence(mut presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>, control: ControlHandle) {
+    while let Some((pod, generation, is_present)) = presence_rx.recv().await {
+        if is_present {
+            control.presence_restored(&pod, generation);
         } else {
             control.presence_lost(&pod, generation);
         }
     }
 }
 
-fn operators_view(config: &Config, shared: &Shared, feed: Arc<BundleFeed>, parts: Arc<Parts>) -> AdminHandles {
-    AdminHandles {
+fn build_admin_state(config: &Config, shared: &SharedState, feed: Arc<BundleFeed>, components: Arc<ComponentRegistry>) -> AdminState {
+    AdminState {
         node: config.node.id.clone(),
         instance: config.node.instance.clone(),
         endpoints: Arc::clone(&shared.endpoints),
@@ -366,7 +366,7 @@ fn operators_view(config: &Config, shared: &Shared, feed: Arc<BundleFeed>, parts
         credentials: Arc::clone(&shared.inputs.credentials),
         identity: Arc::clone(&shared.inputs.identity),
         identity_source: config.identity.name(),
-        abilities: shared.inputs.parents.abilities(),
-        parts,
+        capabilities: shared.inputs.parents.features(),
+        components,
     }
 }

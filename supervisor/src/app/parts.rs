@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use nova_daemon::metrics::Sheet;
-use nova_daemon::part::Part;
+use nova_daemon::metrics::MetricsSnapshot;
+use nova_daemon::part::Component;
 
-use super::data::Shared;
-use super::endings::PodCaEndings;
-use super::identities::Identities;
-use super::migration::Migration;
-use super::sockets::Sockets;
+use super::data::SharedState;
+use super::endings::PodCaExpiryMonitor;
+use super::identities::SvidMonitor;
+use super::migration::TcpMigrationCheck;
+use super::sockets::AppSocketMonitor;
 use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
 use crate::endpoint::table::EndpointTable;
@@ -21,63 +21,63 @@ use crate::tls::web_roots_warning;
 
 pub(super) fn all(
     config: &Config,
-    shared: &Shared,
-    running: impl IntoIterator<Item = Arc<dyn Part>>,
-) -> Vec<Arc<dyn Part>> {
-    let mut all: Vec<Arc<dyn Part>> = running.into_iter().collect();
-    all.push(Arc::clone(&shared.audit) as _);
-    all.push(Arc::new(Exceptions::of(config)));
-    all.push(Arc::new(Migration));
-    all.push(Arc::new(Traffic { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
-    all.push(Arc::new(Sockets {
+    shared: &SharedState,
+    running: impl IntoIterator<Item = Arc<dyn Component>>,
+) -> Vec<Arc<dyn Component>> {
+    let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
+    components.push(Arc::clone(&shared.audit) as _);
+    components.push(Arc::new(ConfigWarnings::from_config(config)));
+    components.push(Arc::new(TcpMigrationCheck));
+    components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
+    components.push(Arc::new(AppSocketMonitor {
         sockets: Arc::clone(&shared.links.sockets),
         endpoints: Arc::clone(&shared.endpoints),
     }));
-    all.extend(shared.inputs.parts());
-    all.push(Arc::new(Identities {
+    components.extend(shared.inputs.components());
+    components.push(Arc::new(SvidMonitor {
         source: Arc::clone(&shared.inputs.identity),
         endpoints: Arc::clone(&shared.endpoints),
         max_ttl: config.trust.max_ttl,
     }));
-    all.push(Arc::new(PodCaEndings::new(&shared.inputs.pod_cas, &shared.endpoints)));
-    all.push(Arc::clone(&shared.endpoints) as _);
-    all
+    components.push(Arc::new(PodCaExpiryMonitor::new(&shared.inputs.pod_cas, &shared.endpoints)));
+    components.push(Arc::clone(&shared.endpoints) as _);
+    components
 }
 
 /// Metrics of finished calls, for the workloads that are on this node.
-struct Traffic {
+struct TrafficMetrics {
     audit: Arc<AuditSink>,
     endpoints: Arc<EndpointTable>,
 }
 
-impl Part for Traffic {
+impl Component for TrafficMetrics {
     fn name(&self) -> String {
         "traffic".to_owned()
     }
 
-    fn measure(&self, sheet: &mut Sheet) {
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let endpoints = self.endpoints.load();
-        let here: HashSet<_> = endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
-        self.audit.measure(sheet, |workload| here.contains(workload));
+        let local_workloads: HashSet<_> = endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
+        self.audit.measure(snapshot, |workload| local_workloads.contains(workload));
     }
 }
 
 /// Whether the supervisor was told to stop.
 #[derive(Default)]
-pub(super) struct Stopping(AtomicBool);
+pub(super) struct ShutdownFlag(AtomicBool);
 
-impl Stopping {
+impl ShutdownFlag {
     pub(super) fn begin(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Part for Stopping {
+impl Component for ShutdownFlag {
     fn name(&self) -> String {
         "process".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -88,10 +88,10 @@ impl Part for Stopping {
 }
 
 /// Warnings about settings that are not for production, and about what is missing to call out: names, and CAs of the system.
-struct Exceptions(Vec<String>);
+struct ConfigWarnings(Vec<String>);
 
-impl Exceptions {
-    fn of(config: &Config) -> Self {
+impl ConfigWarnings {
+    fn from_config(config: &Config) -> Self {
         let dev = (config.node.mode == Mode::Dev).then(|| match config.identity {
             IdentityConfig::Dev { .. } => {
                 "mode is dev: SVIDs come from an embedded CA that nobody else trusts".to_owned()
@@ -101,16 +101,16 @@ impl Exceptions {
         let ranges = &config.lab_destinations;
         let lab =
             (!ranges.is_empty()).then(|| format!("[lab] allow_destinations opens {ranges:?} in the address guard"));
-        let has_names = !config.resolver.servers.is_empty() || !config.resolver.hosts.is_empty();
-        let nameless = (!has_names).then(|| {
+        let has_resolver = !config.resolver.servers.is_empty() || !config.resolver.hosts.is_empty();
+        let no_resolver = (!has_resolver).then(|| {
             "[resolver] has neither servers nor hosts: names lead to workloads of this node alone, others to 502"
                 .to_owned()
         });
-        Self(dev.into_iter().chain(lab).chain(nameless).chain(web_roots_warning().map(str::to_owned)).collect())
+        Self(dev.into_iter().chain(lab).chain(no_resolver).chain(web_roots_warning().map(str::to_owned)).collect())
     }
 }
 
-impl Part for Exceptions {
+impl Component for ConfigWarnings {
     fn name(&self) -> String {
         "configuration".to_owned()
     }

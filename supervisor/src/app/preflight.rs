@@ -4,202 +4,202 @@
 use std::fs::FileType;
 use std::path::{Path, PathBuf};
 
-use nova_daemon::admin::OperatorSocket;
-use nova_daemon::audit::takes_lines;
+use nova_daemon::admin::AdminSocket;
+use nova_daemon::audit::check_file_type;
 use nova_daemon::{files, privileges, sandbox};
 use nova_model::{Backend, Endpoint, Placement, PortTarget, Table};
 
 use super::inputs::Inputs;
-pub use super::inputs::with_causes;
+pub use super::inputs::error_chain;
 use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
-use crate::control::file::{FileError, FileSource};
-use crate::control::order::{Row, Update};
+use crate::control::file::{EndpointsFileError, FileSource};
+use crate::control::order::{EndpointResult, Update};
 use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
 use crate::net::apps::AppSockets;
-use crate::net::routes::{refuse_forwarding, refuse_initial_namespace};
+use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};
 use crate::net::run_dir::RunDir;
 use crate::policy::bundles::BundleStore;
 
 /// Every mistake, as a sentence with its section and what to do.
 #[must_use]
-pub fn mistakes(config: &Config) -> Vec<String> {
+pub fn diagnostics(config: &Config) -> Vec<String> {
     // An inherited descriptor can be read only once, so a new CA stands in for the one that it holds.
-    let inputs = Inputs::open(config, || DevCa::generate().map_err(with_causes));
-    [wrong_files(config), inputs.err().unwrap_or_default()].concat()
+    let inputs = Inputs::open(config, || DevCa::generate().map_err(error_chain));
+    [check_files(config), inputs.err().unwrap_or_default()].concat()
 }
 
 /// Mistakes in files that the supervisor writes, and in files that are not part of [`Inputs`].
-pub(super) fn wrong_files(config: &Config) -> Vec<String> {
-    let mut all = shared_files(config);
-    let mut note = |section: &str, found: Result<(), String>| {
-        all.extend(found.err().map(|problem| format!("{section}: {problem}")));
+pub(super) fn check_files(config: &Config) -> Vec<String> {
+    let mut diagnostics = check_path_conflicts(config);
+    let mut record = |section: &str, result: Result<(), String>| {
+        diagnostics.extend(result.err().map(|message| format!("{section}: {message}")));
     };
     if let EndpointSource::File { path } = &config.endpoints {
-        note("[endpoints]", endpoints(config, path).map(drop).map_err(with_causes));
+        record("[endpoints]", load_endpoints(config, path).map(drop).map_err(error_chain));
     }
-    note("[policy] store", BundleStore::check(&config.policy.store).map_err(with_causes));
+    record("[policy] store", BundleStore::check(&config.policy.store).map_err(error_chain));
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
-        note("[identity] bundle_out", writable(path, FileType::is_file));
+        record("[identity] bundle_out", check_output_path(path, FileType::is_file));
     }
-    let takes_lines = |kind: &FileType| takes_lines(*kind).is_ok();
-    note("[audit] file", writable(&config.audit.file, takes_lines));
+    let is_log_type = |kind: &FileType| check_file_type(*kind).is_ok();
+    record("[audit] file", check_output_path(&config.audit.file, is_log_type));
     if let Some(path) = &config.audit.opa_file {
-        note("[audit] opa_file", writable(path, takes_lines));
+        record("[audit] opa_file", check_output_path(path, is_log_type));
     }
-    note("[admin] socket", OperatorSocket::check(&config.admin_socket).map_err(with_causes));
-    all
+    record("[admin] socket", AdminSocket::check(&config.admin_socket).map_err(error_chain));
+    diagnostics
 }
 
 /// Returns why the start would refuse this user, kernel or run directory. To be called with the privileges of the start.
 #[must_use]
-pub fn unconfined(config: &Config) -> Vec<String> {
+pub fn check_confinement(config: &Config) -> Vec<String> {
     let uid = privileges::final_uid(config.node.run_as);
     // Apps learn the uid of the process that connects or writes to their socket.
     let is_root_to_apps = uid == 0 && config.sockets.is_some() && config.node.mode == Mode::Production;
     let sockets = "[sockets]: apps would take every client for root\nset [node] uid and gid, and use a broker";
-    let sandbox = sandbox::check(&config.sandbox, uid).err().map(with_causes);
-    let run_dir = RunDir::check(&config.run_dir, config.node.run_as).err().map(with_causes);
+    let sandbox = sandbox::check(&config.sandbox, uid).err().map(error_chain);
+    let run_dir = RunDir::check(&config.run_dir, config.node.run_as).err().map(error_chain);
     [sandbox, is_root_to_apps.then(|| sockets.to_owned()), run_dir].into_iter().flatten().collect()
 }
 
 /// Why the start would refuse the network namespace of this process. To be called with the privileges of the start.
 #[must_use]
-pub fn misplaced(config: &Config) -> Option<String> {
-    let refused = match &config.routes {
-        RouteConfig::Managed { .. } => refuse_initial_namespace().and_then(|()| refuse_forwarding()),
-        RouteConfig::External => refuse_forwarding(),
+pub fn check_network_namespace(config: &Config) -> Option<String> {
+    let result = match &config.routes {
+        RouteConfig::Managed { .. } => ensure_isolated_namespace().and_then(|()| ensure_forwarding_disabled()),
+        RouteConfig::External => ensure_forwarding_disabled(),
         RouteConfig::None => Ok(()),
     };
-    refused.err().map(|error| format!("[routes]: {}", with_causes(error)))
+    result.err().map(|error| format!("[routes]: {}", error_chain(error)))
 }
 
 /// Endpoints of the endpoints file that would not serve, each with the reason. They are no mistakes: the supervisor
 /// starts and serves the others.
 #[must_use]
-pub fn unserved(config: &Config) -> Vec<String> {
+pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
     // If the whole file or the whole identity source cannot be used, that is a mistake: [`mistakes`] reports it.
-    let Ok(Update::Snapshot { rows, .. }) = endpoints(config, path) else { return Vec::new() };
-    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(with_causes)) else { return Vec::new() };
+    let Ok(Update::Snapshot { rows, .. }) = load_endpoints(config, path) else { return Vec::new() };
+    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
     let sockets = AppSockets::new(config.sockets.clone());
-    let problem = |row: Row| match delivery::check(row, &sockets) {
+    let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets) {
         Err(rejection) => Some(rejection.to_string()),
-        Ok(order) => no_svid(&inputs, &order),
+        Ok(endpoint) => missing_svid(&inputs, &endpoint),
     };
-    rows.into_iter().filter_map(problem).map(|problem| format!("{}: {problem}", path.display())).collect()
+    rows.into_iter().filter_map(unserved_reason).map(|problem| format!("{}: {problem}", path.display())).collect()
 }
 
 /// The same of placements, which a node agent will make endpoints of.
 #[must_use]
 pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<String> {
-    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(with_causes)) else { return Vec::new() };
-    let problems = |row: &Placement| {
-        let no_socket = config.sockets.is_none() && is_on_a_socket(row);
-        let no_socket = no_socket.then(|| format!("endpoint {}: {}", row.endpoint.workload.id, delivery::DISABLED));
-        let found = no_svid(&inputs, &row.endpoint).into_iter().chain(no_socket);
-        found.map(|problem| format!("{}:{}: {problem}", file.display(), row.at.line)).collect::<Vec<_>>()
+    let Ok(inputs) = Inputs::open(config, || DevCa::generate().map_err(error_chain)) else { return Vec::new() };
+    let unserved_reasons = |placement: &Placement| {
+        let no_socket = config.sockets.is_none() && uses_node_socket(placement);
+        let no_socket = no_socket.then(|| format!("endpoint {}: {}", placement.endpoint.workload.id, delivery::SOCKETS_DISABLED));
+        let problems = missing_svid(&inputs, &placement.endpoint).into_iter().chain(no_socket);
+        problems.map(|problem| format!("{}:{}: {problem}", file.display(), placement.position.line)).collect::<Vec<_>>()
     };
-    table.endpoints.iter().filter(|row| is_ours(config, row)).flat_map(problems).collect()
+    table.endpoints.iter().filter(|placement| is_assigned_here(config, placement)).flat_map(unserved_reasons).collect()
 }
 
-fn no_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
-    let svid = inputs.identity.subscribe(IdentityRequest::of(endpoint)).borrow().clone();
+fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
+    let svid = inputs.identity.subscribe(IdentityRequest::for_endpoint(endpoint)).borrow().clone();
     // A source that has to be asked answers only while the supervisor runs.
-    let (SvidState::Pending(why) | SvidState::Revoked(why)) = svid else { return None };
-    Some(format!("endpoint {}: it has no SVID: {why}", endpoint.workload.id))
+    let (SvidState::Pending(reason) | SvidState::Revoked(reason)) = svid else { return None };
+    Some(format!("endpoint {}: it has no SVID: {reason}", endpoint.workload.id))
 }
 
 /// Whether this instance would get the endpoint.
-fn is_ours(config: &Config, row: &Placement) -> bool {
-    let own = config.node.dedicated.as_ref();
-    let is_of_instance = if row.dedicated { own == Some(&row.endpoint.workload.id) } else { own.is_none() };
-    is_of_instance && row.node.as_ref().is_none_or(|node| *node == config.node.id)
+fn is_assigned_here(config: &Config, placement: &Placement) -> bool {
+    let dedicated_workload = config.node.dedicated.as_ref();
+    let matches_instance = if placement.dedicated { dedicated_workload == Some(&placement.endpoint.workload.id) } else { dedicated_workload.is_none() };
+    matches_instance && placement.node.as_ref().is_none_or(|node| *node == config.node.id)
 }
 
 /// Whether the app runs on the node and is called on its socket there.
-fn is_on_a_socket(row: &Placement) -> bool {
-    let leads_there = row.endpoint.workload.ports.iter().any(|port| matches!(port.target, PortTarget::Socket(_)));
-    let is_asked = leads_there || row.socket.asked.is_some() || row.socket.policy.is_some();
-    let is_container = row.launch.as_ref().is_some_and(|launch| launch.is_container);
-    matches!(row.backend, Some(Backend::Uds { .. })) || is_container && is_asked
+fn uses_node_socket(placement: &Placement) -> bool {
+    let has_socket_target = placement.endpoint.workload.ports.iter().any(|port| matches!(port.target, PortTarget::Socket(_)));
+    let is_requested = has_socket_target || placement.socket.requested.is_some() || placement.socket.policy.is_some();
+    let is_container = placement.launch.as_ref().is_some_and(|launch| launch.is_container);
+    matches!(placement.backend, Some(Backend::Uds { .. })) || is_container && is_requested
 }
 
-fn endpoints(config: &Config, path: &Path) -> Result<Update, FileError> {
+fn load_endpoints(config: &Config, path: &Path) -> Result<Update, EndpointsFileError> {
     endpoints_file(config, path).load()
 }
 
 /// The endpoints file, as this instance reads it.
 pub(super) fn endpoints_file(config: &Config, path: &Path) -> FileSource {
-    let source = FileSource::new(path.to_owned(), config.node.id.clone()).of(config.identity.trust_domain());
+    let source = FileSource::new(path.to_owned(), config.node.id.clone()).with_trust_domain(config.identity.trust_domain());
     source.dedicated_to(config.node.dedicated.clone())
 }
 
 /// Whether `path` is a file of the right kind that we may write to, or could become one in its folder.
-fn writable(path: &Path, fits: impl Fn(&FileType) -> bool) -> Result<(), String> {
-    let shown = path.display();
-    if let Ok(there) = path.metadata() {
-        if !fits(&there.file_type()) {
-            let kind = files::name(there.file_type());
-            return Err(format!("{shown} is {kind}: remove it, or write the path of a file"));
+fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) -> Result<(), String> {
+    let display = path.display();
+    if let Ok(metadata) = path.metadata() {
+        if !is_accepted_type(&metadata.file_type()) {
+            let kind = files::describe_type(metadata.file_type());
+            return Err(format!("{display} is {kind}: remove it, or write the path of a file"));
         }
-        let failed =
-            |error| format!("{shown} cannot be written ({error}): give it and its directory to the supervisor's user");
-        return files::may_write(path).map_err(failed);
+        let not_writable =
+            |error| format!("{display} cannot be written ({error}): give it and its directory to the supervisor's user");
+        return files::check_writable(path).map_err(not_writable);
     }
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if folder.metadata().is_ok_and(|meta| !meta.is_dir()) {
-        return Err(format!("{} is no folder: correct the path {shown}", folder.display()));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if dir.metadata().is_ok_and(|meta| !meta.is_dir()) {
+        return Err(format!("{} is no folder: correct the path {display}", dir.display()));
     }
-    files::may_write(folder).map_err(|error| {
-        let folder = folder.display();
-        format!("{folder} cannot be used ({error}): create it for the supervisor's user, or correct the path {shown}")
+    files::check_writable(dir).map_err(|error| {
+        let dir = dir.display();
+        format!("{dir} cannot be used ({error}): create it for the supervisor's user, or correct the path {display}")
     })
 }
 
 /// Paths that the supervisor would write to although they are also set for something else, which it would destroy.
-fn shared_files(config: &Config) -> Vec<String> {
-    let mut roles: Vec<(&str, &Path)> = vec![("[policy] keys", &config.policy.keys)];
+fn check_path_conflicts(config: &Config) -> Vec<String> {
+    let mut inputs: Vec<(&str, &Path)> = vec![("[policy] keys", &config.policy.keys)];
     if let EndpointSource::File { path } = &config.endpoints {
-        roles.push(("[endpoints] file", path));
+        inputs.push(("[endpoints] file", path));
     }
     if let BundleSource::File(path) = &config.policy.source {
-        roles.push(("[policy] bundle", path));
+        inputs.push(("[policy] bundle", path));
     }
     for token in &config.tokens {
         if let KeySource::File(path) = &token.keys {
-            roles.push(("[[tokens]] keys", path));
+            inputs.push(("[[tokens]] keys", path));
         }
     }
     for certificate in &config.certificates {
-        roles.extend([
+        inputs.extend([
             ("[[certificates]] chain", certificate.chain.as_path()),
             ("[[certificates]] key", &certificate.key),
         ]);
     }
     if let Some((chain, key)) = &config.interception.intermediate {
-        roles.extend([("[interception] chain", chain.as_path()), ("[interception] key", key)]);
+        inputs.extend([("[interception] chain", chain.as_path()), ("[interception] key", key)]);
     }
-    let mut written: Vec<(&str, &Path)> = vec![("[audit] file", &config.audit.file)];
-    written.extend(config.audit.opa_file.as_deref().map(|path| ("[audit] opa_file", path)));
+    let mut outputs: Vec<(&str, &Path)> = vec![("[audit] file", &config.audit.file)];
+    outputs.extend(config.audit.opa_file.as_deref().map(|path| ("[audit] opa_file", path)));
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
-        written.push(("[identity] bundle_out", path));
+        outputs.push(("[identity] bundle_out", path));
     }
-    written.extend([("[admin] socket", config.admin_socket.as_path()), ("[policy] store", &config.policy.store)]);
-    let mut mistakes = Vec::new();
-    while let Some((role, path)) = written.pop() {
-        for (other, _) in written.iter().chain(&roles).filter(|(_, other)| real(other) == real(path)) {
-            mistakes.push(format!("{role} and {other} are both {}: give each a path of its own", path.display()));
+    outputs.extend([("[admin] socket", config.admin_socket.as_path()), ("[policy] store", &config.policy.store)]);
+    let mut diagnostics = Vec::new();
+    while let Some((role, path)) = outputs.pop() {
+        for (other, _) in outputs.iter().chain(&inputs).filter(|(_, other)| resolve_path(other) == resolve_path(path)) {
+            diagnostics.push(format!("{role} and {other} are both {}: give each a path of its own", path.display()));
         }
     }
-    mistakes
+    diagnostics
 }
 
 /// The file that a path leads to through links, also before the file exists.
-fn real(path: &Path) -> PathBuf {
-    let beside = || {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        Some(folder.canonicalize().ok()?.join(path.file_name()?))
+fn resolve_path(path: &Path) -> PathBuf {
+    let via_parent = || {
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        Some(dir.canonicalize().ok()?.join(path.file_name()?))
     };
-    path.canonicalize().ok().or_else(beside).unwrap_or_else(|| path.to_owned())
+    path.canonicalize().ok().or_else(via_parent).unwrap_or_else(|| path.to_owned())
 }

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use nova_daemon::sandbox::Sandbox;
 
 use crate::config::{
-    BundleSource, BundleUrl, Config, CredentialConfig, EndpointSource, KeySource, Reach, VaultConfig, VaultLogin,
+    BundleSource, ServiceUrl, Config, CredentialConfig, EndpointSource, KeySource, ServiceTransport, VaultConfig, VaultLogin,
 };
 use crate::identity::IdentityConfig;
 
 /// Lists everything that the supervisor opens after startup.
 pub(super) fn from_config(config: &Config) -> Sandbox {
     let mut sandbox = Sandbox::new(&config.sandbox);
-    for path in inputs(config) {
+    for path in input_paths(config) {
         sandbox.read(path);
     }
-    for url in servers(config) {
-        if let Reach::Plain { host, .. } | Reach::Tls { host, .. } = &url.reach {
+    for url in server_urls(config) {
+        if let ServiceTransport::Plain { host, .. } | ServiceTransport::Tls { host, .. } = &url.transport {
             sandbox.resolve(host);
         }
     }
@@ -35,7 +35,7 @@ pub(super) fn from_config(config: &Config) -> Sandbox {
 }
 
 /// Returns the files and directories that are only read.
-fn inputs(config: &Config) -> Vec<&PathBuf> {
+fn input_paths(config: &Config) -> Vec<&PathBuf> {
     let mut paths = vec![&config.policy.keys];
     if let EndpointSource::File { path } = &config.endpoints {
         paths.push(path);
@@ -69,7 +69,7 @@ fn inputs(config: &Config) -> Vec<&PathBuf> {
 }
 
 /// Returns the servers that are looked up with the system resolver rather than with `[resolver]`.
-fn servers(config: &Config) -> Vec<&BundleUrl> {
+fn server_urls(config: &Config) -> Vec<&ServiceUrl> {
     let mut urls = Vec::new();
     if let BundleSource::Http(source) = &config.policy.source {
         urls.push(&source.url);

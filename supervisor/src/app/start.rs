@@ -6,17 +6,17 @@ use std::time::Instant;
 use nova_model::State;
 use tokio::sync::watch;
 
-use crate::endpoint::Stage;
+use crate::endpoint::EndpointStage;
 use crate::endpoint::table::EndpointTable;
 
 /// Waits for the endpoints of the first snapshot that are READY. One of them that ends meanwhile is waited for no longer.
-pub(super) async fn tell_time_to_serving(started: Instant, table: Arc<EndpointTable>) {
-    table.until_filled().await;
-    let stages = stages_of_ready(&table);
+pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTable>) {
+    table.until_synced().await;
+    let stages = ready_stages(&table);
     let endpoints = stages.len();
     for mut stage in stages {
         // Fails when the endpoint is gone.
-        let _ = stage.wait_for(|stage| *stage >= Stage::Serving).await;
+        let _ = stage.wait_for(|stage| *stage >= EndpointStage::Serving).await;
     }
     let seconds = format!("{:.3}", started.elapsed().as_secs_f64());
     tracing::info!(endpoints, %seconds, "all endpoints that are READY serve");
@@ -24,7 +24,7 @@ pub(super) async fn tell_time_to_serving(started: Instant, table: Arc<EndpointTa
 
 /// Not the endpoints themselves: one whose app never answers would keep all others in memory, and in the count of those that share the
 /// process.
-fn stages_of_ready(table: &EndpointTable) -> Vec<watch::Receiver<Stage>> {
+fn ready_stages(table: &EndpointTable) -> Vec<watch::Receiver<EndpointStage>> {
     let endpoints = table.load();
     let ready = endpoints.iter().filter(|endpoint| endpoint.spec().state == State::Ready);
     ready.map(|endpoint| endpoint.watch_stage()).collect()
@@ -36,13 +36,13 @@ mod tests {
     use crate::endpoint::table::tests::endpoint;
 
     #[test]
-    fn an_endpoint_that_ends_before_all_others_serve_is_not_kept() {
-        let (table, ends) = (EndpointTable::default(), endpoint("a", "10.0.0.1", 3));
-        table.insert(&ends);
-        let stages = stages_of_ready(&table);
-        table.remove(&ends.spec().pod_uid);
-        let gone = ends.weak();
-        drop(ends);
-        assert!(stages.len() == 1 && gone.upgrade().is_none());
+    fn does_not_retain_removed_endpoint() {
+        let (table, removed) = (EndpointTable::default(), endpoint("a", "10.0.0.1", 3));
+        table.insert(&removed);
+        let stages = ready_stages(&table);
+        table.remove(&removed.spec().pod_uid);
+        let weak = removed.weak();
+        drop(removed);
+        assert!(stages.len() == 1 && weak.upgrade().is_none());
     }
 }

@@ -3,15 +3,15 @@
 use tokio::task::AbortHandle;
 
 /// Ends when it is dropped.
-pub(super) struct Task(AbortHandle);
+pub(super) struct ScopedTask(AbortHandle);
 
-impl Task {
-    pub(super) fn start(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(work).abort_handle())
+impl ScopedTask {
+    pub(super) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(future).abort_handle())
     }
 }
 
-impl Drop for Task {
+impl Drop for ScopedTask {
     fn drop(&mut self) {
         self.0.abort();
     }

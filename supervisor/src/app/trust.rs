@@ -6,45 +6,45 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use nova_daemon::causes;
-use nova_daemon::file_watch::{Versions, versions};
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::{FileVersions, versions};
+use nova_daemon::part::Component;
 use nova_engine::data::ExternalPeers;
 use nova_engine::engine::Policy;
-use nova_engine::input::OWN_CA;
+use nova_engine::input::LOCAL_CA;
 use rustls_pki_types::CertificateDer;
 
 use crate::config::{FederatedConfig, TrustConfig};
-use crate::identity::{Crls, Federated, IdentityError, IdentitySource, RootSet, crl_files};
+use crate::identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
 use crate::tls::TrustCell;
 
 /// Where trusted CAs come from, and the cell that holds them for the data plane.
-pub(super) struct Trust {
+pub(super) struct TrustManager {
     source: Arc<dyn IdentitySource>,
     config: TrustConfig,
     cell: Arc<TrustCell>,
-    beside: Mutex<Beside>,
+    extra: Mutex<ExtraTrust>,
 }
 
 /// What is trusted beside our own roots. While a file cannot be used, what was last read of it counts.
 #[derive(Default)]
-struct Beside {
-    federated: BTreeMap<String, Federated>,
-    crls: Arc<Crls>,
+struct ExtraTrust {
+    federated: BTreeMap<String, FederatedBundle>,
+    crls: Arc<CrlSet>,
     /// External CAs of the active policy. `has_named_peers` are those whose peers some rule names by DNS or common name.
     external: BTreeMap<String, Arc<RootSet>>,
-    has_named_peers: BTreeSet<String>,
+    name_matching_cas: BTreeSet<String>,
 }
 
-impl Trust {
+impl TrustManager {
     /// Reads everything once.
     pub(super) fn open(source: Arc<dyn IdentitySource>, config: TrustConfig) -> Result<Self, IdentityError> {
-        let mut beside = Beside::default();
-        if let Some(error) = beside.read(&config).into_iter().next() {
+        let mut extra = ExtraTrust::default();
+        if let Some(error) = extra.load(&config).into_iter().next() {
             return Err(error);
         }
         let own = Arc::clone(&source.trust_bundles().borrow());
-        let trust = Self { source, config, cell: Arc::new(TrustCell::from(own)), beside: Mutex::new(beside) };
-        trust.change(|_| {});
+        let trust = Self { source, config, cell: Arc::new(TrustCell::from(own)), extra: Mutex::new(extra) };
+        trust.update(|_| {});
         Ok(trust)
     }
 
@@ -53,85 +53,85 @@ impl Trust {
     }
 
     /// Trusts the external CAs of `policy`, which is about to become active, and no others.
-    pub(super) fn follow_policy(&self, policy: &Policy) {
+    pub(super) fn apply_policy(&self, policy: &Policy) {
         let external = external_cas(policy).unwrap_or_else(|error| {
             // The old CAs may include one that this policy has removed.
             tracing::error!(%error, "the policy's external CAs cannot be used: no external caller is trusted");
             BTreeMap::new()
         });
-        self.change(|beside| (beside.external, beside.has_named_peers) = (external, has_named_peers(policy)));
+        self.update(|extra| (extra.external, extra.name_matching_cas) = (external, name_matching_cas(policy)));
     }
 
     /// Takes over each change of our own roots from the identity source, for ever.
-    pub(super) async fn follow_source(self: Arc<Self>) {
+    pub(super) async fn watch_source(self: Arc<Self>) {
         let mut bundles = self.source.trust_bundles();
         // They may have come since `open` looked, and may not change again for days.
         bundles.mark_changed();
         while bundles.changed().await.is_ok() {
-            self.change(|_| {});
+            self.update(|_| {});
         }
     }
 
     /// Changes what is trusted and puts the result into the cell, one change after the other.
-    fn change<T>(&self, change: impl FnOnce(&mut Beside) -> T) -> T {
-        let mut beside = self.beside.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(&mut beside);
+    fn update<T>(&self, change: impl FnOnce(&mut ExtraTrust) -> T) -> T {
+        let mut extra = self.extra.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut extra);
         let own = Arc::clone(&self.source.trust_bundles().borrow());
-        let federated = federated(&self.config.federated, own.all_federated(), &beside.federated);
-        let trusted = own.with_federated(federated).with_crls(Arc::clone(&beside.crls));
-        let all = trusted.with_external(beside.external.clone()).unwrap_or_else(|error| {
+        let federated = merge_federated(&self.config.federated, own.all_federated(), &extra.federated);
+        let trusted = own.with_federated(federated).with_crls(Arc::clone(&extra.crls));
+        let merged = trusted.with_external(extra.external.clone()).unwrap_or_else(|error| {
             tracing::error!(%error, "the policy's external CAs cannot be used: no external caller is trusted");
             trusted
         });
-        self.cell.store(Arc::new(all.with_names_of(beside.has_named_peers.clone())));
-        changed
+        self.cell.store(Arc::new(merged.with_named_peer_cas(extra.name_matching_cas.clone())));
+        result
     }
 }
 
-impl Part for Trust {
+impl Component for TrustManager {
     fn name(&self) -> String {
         "[identity]".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
     fn problem(&self) -> Option<String> {
-        self.source.problem()
+        self.source.readiness_error()
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
-        let crls = Arc::clone(&self.beside.lock().unwrap_or_else(PoisonError::into_inner).crls);
+        let crls = Arc::clone(&self.extra.lock().unwrap_or_else(PoisonError::into_inner).crls);
         [self.source.warnings(), crls.warnings(now)].concat()
     }
 
-    fn files(&self) -> Versions {
-        let lists = self.config.crls.iter().flat_map(|path| crl_files(path).unwrap_or_default());
-        versions(self.config.federated.iter().filter_map(|domain| domain.bundle.clone()).chain(lists))
+    fn watched_files(&self) -> FileVersions {
+        let crl_paths = self.config.crls.iter().flat_map(|path| crl_files(path).unwrap_or_default());
+        versions(self.config.federated.iter().filter_map(|domain| domain.bundle.clone()).chain(crl_paths))
     }
 
     fn reload(&self) -> Result<(), String> {
-        let errors = self.change(|beside| beside.read(&self.config));
-        let problems: Vec<_> = errors.iter().map(|error| causes::on_one_line(error)).collect();
-        let told = || format!("what was read before stays in force: {}", problems.join("; "));
-        if problems.is_empty() { Ok(()) } else { Err(told()) }
+        let errors = self.update(|extra| extra.load(&self.config));
+        let problems: Vec<_> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
+        let message = || format!("what was read before stays in force: {}", problems.join("; "));
+        if problems.is_empty() { Ok(()) } else { Err(message()) }
     }
 }
 
-impl Beside {
-    fn read(&mut self, config: &TrustConfig) -> Vec<IdentityError> {
+impl ExtraTrust {
+    fn load(&mut self, config: &TrustConfig) -> Vec<IdentityError> {
         let mut errors = Vec::new();
         for (domain, bundle) in config.federated.iter().filter_map(|domain| Some((domain, domain.bundle.as_ref()?))) {
             match RootSet::read(bundle) {
                 Ok(roots) => {
-                    let known = Federated { name: domain.name.clone(), roots: Arc::new(roots) };
-                    self.federated.insert(domain.trust_domain.clone(), known);
+                    let entry = FederatedBundle { name: domain.name.clone(), roots: Arc::new(roots) };
+                    self.federated.insert(domain.trust_domain.clone(), entry);
                 }
                 Err(error) => errors.push(error),
             }
         }
-        let (crls, unusable) = self.crls.reread(&config.crls, config.crl_grace);
+        let (crls, unusable) = self.crls.reload(&config.crls, config.crl_grace);
         self.crls = Arc::new(crls);
         errors.extend(unusable);
         errors
@@ -140,31 +140,31 @@ impl Beside {
 
 /// The domains that the source brings, under the names that the configuration gives them, and those of files. A name that two could have is
 /// nobody's: a rule for one of them would be about the other.
-fn federated(
+fn merge_federated(
     configured: &[FederatedConfig],
-    brought: &BTreeMap<String, Federated>,
-    from_files: &BTreeMap<String, Federated>,
-) -> BTreeMap<String, Federated> {
-    let given = |domain: &str| configured.iter().find(|known| known.trust_domain == domain).map(|known| &known.name);
+    from_source: &BTreeMap<String, FederatedBundle>,
+    from_files: &BTreeMap<String, FederatedBundle>,
+) -> BTreeMap<String, FederatedBundle> {
+    let configured_name = |domain: &str| configured.iter().find(|entry| entry.trust_domain == domain).map(|entry| &entry.name);
     let unnamed: Vec<&String> =
-        brought.iter().filter(|(domain, _)| given(domain).is_none()).map(|(_, known)| &known.name).collect();
+        from_source.iter().filter(|(domain, _)| configured_name(domain).is_none()).map(|(_, entry)| &entry.name).collect();
     let is_free = |name: &String| {
-        let is_given = configured.iter().any(|known| known.name == *name);
-        name != OWN_CA && !is_given && unnamed.iter().filter(|other| **other == name).count() == 1
+        let is_configured = configured.iter().any(|entry| entry.name == *name);
+        name != LOCAL_CA && !is_configured && unnamed.iter().filter(|other| **other == name).count() == 1
     };
-    let mut all = from_files.clone();
-    for (domain, known) in brought.iter().filter(|(domain, _)| !from_files.contains_key(*domain)) {
-        let Some(name) = given(domain).or_else(|| Some(&known.name).filter(|name| is_free(name))) else {
+    let mut merged = from_files.clone();
+    for (domain, entry) in from_source.iter().filter(|(domain, _)| !from_files.contains_key(*domain)) {
+        let Some(name) = configured_name(domain).or_else(|| Some(&entry.name).filter(|name| is_free(name))) else {
             tracing::error!(
                 domain,
-                name = known.name,
+                name = entry.name,
                 "no peer of this trust domain is trusted: its name is another one's too; give it one in [identity] federated"
             );
             continue;
         };
-        all.insert(domain.clone(), Federated { name: name.clone(), roots: Arc::clone(&known.roots) });
+        merged.insert(domain.clone(), FederatedBundle { name: name.clone(), roots: Arc::clone(&entry.roots) });
     }
-    all
+    merged
 }
 
 fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, IdentityError> {
@@ -177,7 +177,7 @@ fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, Ident
 }
 
 /// The external CAs whose peers some rule names by DNS or common name.
-fn has_named_peers(policy: &Policy) -> BTreeSet<String> {
+fn name_matching_cas(policy: &Policy) -> BTreeSet<String> {
     let by_name = |peers: &ExternalPeers| !(peers.dns.is_empty() && peers.dns_suffix.is_empty() && peers.cn.is_empty());
     let ports = policy.data().ingress.values().flat_map(|ports| ports.values());
     let external = ports.flat_map(|port| &port.external).filter(|(_, peers)| by_name(peers));
@@ -189,11 +189,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_trust_domain_takes_anothers_name() {
-        let known = |domain: &str| {
-            (domain.to_owned(), Federated { name: Federated::usual_name(domain), roots: Arc::default() })
+    fn drops_domains_with_conflicting_names() {
+        let domain_entry = |domain: &str| {
+            (domain.to_owned(), FederatedBundle { name: FederatedBundle::default_name(domain), roots: Arc::default() })
         };
-        let brought = BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(known));
+        let from_source = BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(domain_entry));
         let named = |trust_domain: &str, name: &str| FederatedConfig {
             trust_domain: trust_domain.to_owned(),
             bundle: None,
@@ -201,8 +201,8 @@ mod tests {
         };
         // That domain is not there yet, and its name is kept for it.
         let configured = [named("c.test", "c"), named("partner.test", "partner")];
-        let all = federated(&configured, &brought, &BTreeMap::new());
-        let names: Vec<_> = all.iter().map(|(domain, known)| (domain.as_str(), known.name.as_str())).collect();
+        let merged = merge_federated(&configured, &from_source, &BTreeMap::new());
+        let names: Vec<_> = merged.iter().map(|(domain, entry)| (domain.as_str(), entry.name.as_str())).collect();
         assert_eq!(names, [("a.test", "a-test"), ("c.test", "c")]);
     }
 }

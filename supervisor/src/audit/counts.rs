@@ -3,75 +3,75 @@
 use std::fmt::Display;
 use std::ops::AddAssign;
 
-use nova_daemon::metrics::{Counts, Sheet};
+use nova_daemon::metrics::{WorkloadCounters, MetricsSnapshot};
 use nova_engine::input::Direction;
 
-use super::line::{Kind, Line, Verdict};
+use super::line::{RecordKind, AuditEvent, Verdict};
 use crate::limits::memory;
 use crate::reason::Reason;
 
 /// Counts of all records that have ended.
 #[derive(Default)]
-pub(super) struct Ended(Counts<How, Sum>);
+pub(super) struct TrafficCounters(WorkloadCounters<CounterKey, Totals>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct How {
-    kind: Kind,
+struct CounterKey {
+    kind: RecordKind,
     direction: Direction,
     verdict: Verdict,
     reason: Reason,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Sum {
+struct Totals {
     records: u64,
     bytes_in: u64,
     bytes_out: u64,
 }
 
-impl AddAssign for Sum {
-    fn add_assign(&mut self, more: Self) {
-        self.records += more.records;
-        self.bytes_in += more.bytes_in;
-        self.bytes_out += more.bytes_out;
+impl AddAssign for Totals {
+    fn add_assign(&mut self, other: Self) {
+        self.records += other.records;
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
     }
 }
 
-impl Ended {
-    pub(super) fn count(&self, line: &Line) {
-        let how = How { kind: line.kind, direction: line.direction, verdict: line.verdict, reason: line.reason };
-        let sum = Sum { records: 1, bytes_in: line.bytes_in, bytes_out: line.bytes_out };
+impl TrafficCounters {
+    pub(super) fn count(&self, event: &AuditEvent) {
+        let key = CounterKey { kind: event.kind, direction: event.direction, verdict: event.verdict, reason: event.reason };
+        let totals = Totals { records: 1, bytes_in: event.bytes_in, bytes_out: event.bytes_out };
         // The memory of the counts belongs to the thread, not to the connection.
-        memory::uncharged(|| self.0.add(line.endpoint.workload.id.as_str(), how, sum));
+        memory::uncharged(|| self.0.add(event.endpoint.workload.id.as_str(), key, totals));
     }
 
     /// Writes the counts of `known` workloads into `sheet`.
-    pub(super) fn measure(&self, sheet: &mut Sheet, known: impl Fn(&str) -> bool) {
-        for (workload, counts) in self.0.sum(known) {
-            for (how, sum) in &counts {
-                let Some((name, help)) = family(how.kind) else { continue };
-                let (direction, verdict, reason) = (how.direction.as_str(), how.verdict.as_str(), how.reason.as_str());
+    pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
+        for (workload, counts) in self.0.sum(is_known) {
+            for (key, totals) in &counts {
+                let Some((name, help)) = metric_family(key.kind) else { continue };
+                let (direction, verdict, reason) = (key.direction.as_str(), key.verdict.as_str(), key.reason.as_str());
                 let labels: [(&str, &dyn Display); 4] =
                     [("workload", &workload), ("direction", &direction), ("verdict", &verdict), ("reason", &reason)];
-                sheet.counter(name, help, &labels, sum.records);
+                snapshot.counter(name, help, &labels, totals.records);
             }
             for direction in [Direction::Ingress, Direction::Egress] {
-                let mut all = Sum::default();
-                counts.iter().filter(|(how, _)| how.direction == direction).for_each(|(_, sum)| all += *sum);
+                let mut combined = Totals::default();
+                counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += *totals);
                 let labels: [(&str, &dyn Display); 2] = [("workload", &workload), ("direction", &direction.as_str())];
-                sheet.counter("nova_bytes_from_callers_total", "Payload that callers sent.", &labels, all.bytes_in);
-                sheet.counter("nova_bytes_to_callers_total", "Payload that callers got.", &labels, all.bytes_out);
+                snapshot.counter("nova_bytes_from_callers_total", "Payload that callers sent.", &labels, combined.bytes_in);
+                snapshot.counter("nova_bytes_to_callers_total", "Payload that callers got.", &labels, combined.bytes_out);
             }
         }
     }
 }
 
-fn family(kind: Kind) -> Option<(&'static str, &'static str)> {
+fn metric_family(kind: RecordKind) -> Option<(&'static str, &'static str)> {
     match kind {
-        Kind::Connection => Some(("nova_connections_total", "Connections that have ended.")),
-        Kind::Request => Some(("nova_requests_total", "HTTP requests and pings that have ended.")),
-        Kind::Close => Some(("nova_streams_total", "Streams of bytes that were opened and have ended.")),
+        RecordKind::Connection => Some(("nova_connections_total", "Connections that have ended.")),
+        RecordKind::Request => Some(("nova_requests_total", "HTTP requests and pings that have ended.")),
+        RecordKind::Close => Some(("nova_streams_total", "Streams of bytes that were opened and have ended.")),
         // These lines end nothing that this process has served.
-        Kind::Open | Kind::Lost | Kind::Summary => None,
+        RecordKind::Open | RecordKind::Lost | RecordKind::Summary => None,
     }
 }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::input::{Direction, Input, LineFields, Phase};
+use nova_engine::input::{Direction, Input, AuditFields, Phase};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
@@ -16,7 +16,7 @@ use crate::reason::Reason;
 /// What a line is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum RecordKind {
     /// A whole connection, written at its end.
     Connection,
     /// One HTTP request.
@@ -75,11 +75,11 @@ const UNPARSED: &str = "unparsed";
 
 /// One line. Never a query string, a body, a header value or a secret. What many lines have in common is shared, not copied.
 #[derive(Debug, Clone)]
-pub struct Line {
+pub struct AuditEvent {
     /// When it was written.
     pub time: SystemTime,
     /// What the line is about.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// Names the decision, also to the caller. A summary has none.
     pub decision_id: String,
     /// Bundle that decided.
@@ -144,10 +144,10 @@ pub struct Line {
     pub decision: Option<(SystemTime, Decision)>,
 }
 
-impl Line {
+impl AuditEvent {
     /// A line that says only whom it is about: a denial with [`Reason::Aborted`] until somebody says otherwise.
     #[must_use]
-    pub fn new(kind: Kind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
+    pub fn new(kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self {
             time: SystemTime::UNIX_EPOCH,
             kind,
@@ -187,7 +187,7 @@ impl Line {
 }
 
 /// The order is part of the format; what is not known is left out.
-impl Serialize for Line {
+impl Serialize for AuditEvent {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
@@ -196,7 +196,7 @@ impl Serialize for Line {
         text(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
         text(&mut map, "engine", self.engine)?;
         map.serialize_entry("direction", &self.direction)?;
-        known(&mut map, "phase", self.phase.as_ref())?;
+        serialize_optional(&mut map, "phase", self.phase.as_ref())?;
         map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
         map.serialize_entry("pod_uid", self.endpoint.pod_uid.as_str())?;
         map.serialize_entry("generation", &self.endpoint.generation)?;
@@ -205,10 +205,10 @@ impl Serialize for Line {
         }
         text(&mut map, "peer", &self.peer)?;
         text(&mut map, "peer_ca", &self.peer_ca)?;
-        known(&mut map, "src", self.src.as_ref())?;
+        serialize_optional(&mut map, "src", self.src.as_ref())?;
         text(&mut map, "dest_host", &self.dest.host)?;
-        known(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0).as_ref())?;
-        known(&mut map, "dest_addr", self.dest.addr.as_ref())?;
+        serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0).as_ref())?;
+        serialize_optional(&mut map, "dest_addr", self.dest.addr.as_ref())?;
         text(&mut map, "dest_canonical", &self.dest.canonical)?;
         text(&mut map, "method", &self.method)?;
         text(&mut map, "path", self.path_or_unparsed())?;
@@ -218,30 +218,30 @@ impl Serialize for Line {
         text(&mut map, "detail", self.detail)?;
         text(&mut map, "fault", &self.fault)?;
         text(&mut map, "credential", &self.credential)?;
-        known(&mut map, "upgraded", Some(&self.upgraded).filter(|upgraded| **upgraded))?;
+        serialize_optional(&mut map, "upgraded", Some(&self.upgraded).filter(|upgraded| **upgraded))?;
         text(&mut map, "sni", &self.sni)?;
-        known(&mut map, "intercepted", Some(&self.intercepted).filter(|intercepted| **intercepted))?;
-        known(&mut map, "status", self.status.as_ref())?;
-        known(&mut map, "grpc_status", self.grpc_status.as_ref())?;
-        let is_one = self.kind != Kind::Summary;
-        known(&mut map, "bytes_in", Some(&self.bytes_in).filter(|_| is_one))?;
-        known(&mut map, "bytes_out", Some(&self.bytes_out).filter(|_| is_one))?;
-        known(&mut map, "duration_us", Some(&self.duration_us).filter(|_| is_one))?;
+        serialize_optional(&mut map, "intercepted", Some(&self.intercepted).filter(|intercepted| **intercepted))?;
+        serialize_optional(&mut map, "status", self.status.as_ref())?;
+        serialize_optional(&mut map, "grpc_status", self.grpc_status.as_ref())?;
+        let is_single = self.kind != RecordKind::Summary;
+        serialize_optional(&mut map, "bytes_in", Some(&self.bytes_in).filter(|_| is_single))?;
+        serialize_optional(&mut map, "bytes_out", Some(&self.bytes_out).filter(|_| is_single))?;
+        serialize_optional(&mut map, "duration_us", Some(&self.duration_us).filter(|_| is_single))?;
         text(&mut map, "close", self.close.map_or("", Reason::as_str))?;
-        known(&mut map, "count", self.count.as_ref())?;
+        serialize_optional(&mut map, "count", self.count.as_ref())?;
         if let Some(input) = self.input.as_deref() {
-            let rest = input.beside(&self.fields());
-            known(&mut map, "input", Some(&rest).filter(|rest| !rest.is_empty()))?;
-            map.serialize_entry("input_hash", &input.line_hash())?;
+            let patch = input.patch_against(&self.input_fields());
+            serialize_optional(&mut map, "input", Some(&patch).filter(|patch| !patch.is_empty()))?;
+            map.serialize_entry("input_hash", &input.audit_hash())?;
         }
         map.end()
     }
 }
 
-impl Line {
+impl AuditEvent {
     /// The parts of the decision input that other fields of the line hold already.
-    fn fields(&self) -> LineFields<'_> {
-        LineFields {
+    fn input_fields(&self) -> AuditFields<'_> {
+        AuditFields {
             workload: self.endpoint.workload.id.as_str(),
             peer: &self.peer,
             peer_ca: &self.peer_ca,
@@ -255,16 +255,16 @@ impl Line {
 
     fn path_or_unparsed(&self) -> &str {
         let is_ping = self.input.as_ref().is_some_and(|input| input.icmp().is_some());
-        let should_have_one = (self.kind == Kind::Request && !is_ping) || self.reason == Reason::Malformed;
-        if self.path.is_empty() && should_have_one { UNPARSED } else { &self.path }
+        let expects_path = (self.kind == RecordKind::Request && !is_ping) || self.reason == Reason::Malformed;
+        if self.path.is_empty() && expects_path { UNPARSED } else { &self.path }
     }
 }
 
 fn text<M: SerializeMap>(map: &mut M, name: &'static str, text: &str) -> Result<(), M::Error> {
-    known(map, name, Some(text).filter(|text| !text.is_empty()))
+    serialize_optional(map, name, Some(text).filter(|text| !text.is_empty()))
 }
 
-fn known<M: SerializeMap>(
+fn serialize_optional<M: SerializeMap>(
     map: &mut M,
     name: &'static str,
     value: Option<&(impl Serialize + ?Sized)>,

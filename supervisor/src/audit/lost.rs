@@ -8,105 +8,105 @@ use std::fmt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use nova_daemon::audit::{Lines, Tail, renamed};
+use nova_daemon::audit::{RecordBuffer, LogTail, latest_rotation};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::line::Kind;
+use super::line::RecordKind;
 use super::sink::AuditSink;
 
 /// How much of the end of each file is looked at: half a million lines, read in a second or two.
-const LOOK_BACK: u64 = 256 * 1024 * 1024;
+const MAX_SCAN_BYTES: u64 = 256 * 1024 * 1024;
 /// Most bytes of open lines that are held meanwhile: those of 100,000 streams.
-const HELD_MAX: usize = 64 * 1024 * 1024;
+const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
 /// What an `open` line cannot know of the end, and its place in the log.
-const UNKNOWN: [&str; 4] = ["bytes_in", "bytes_out", "duration_us", "previous"];
+const DROPPED_FIELDS: [&str; 4] = ["bytes_in", "bytes_out", "duration_us", "previous"];
 
 /// The ends of the logs as the process before this one left them.
-pub struct Leftovers(Vec<Tail>);
+pub struct LostStreamScan(Vec<LogTail>);
 
 /// What a line says first of all.
 #[derive(Deserialize)]
-struct Head<'a> {
+struct RecordHeader<'a> {
     kind: &'a str,
     decision_id: &'a str,
 }
 
 /// Streams that are open at some place of the log, by decision id.
 #[derive(Default)]
-struct Open {
-    lines: HashMap<String, Vec<u8>>,
+struct OpenStreams {
+    records: HashMap<String, Vec<u8>>,
     bytes: usize,
     /// Those for which there was no room.
-    left_out: usize,
+    dropped: usize,
 }
 
 /// The fields of a line, in their order.
-struct Fields(Vec<(String, Value)>);
+struct OrderedFields(Vec<(String, Value)>);
 
-impl Leftovers {
+impl LostStreamScan {
     /// Of the log at `path`. To be called when the log is ours, and before the first stream can be opened.
     #[must_use]
-    pub fn of(path: &Path) -> Self {
+    pub fn new(path: &Path) -> Self {
         // A file that is not there, or a device, has nothing to tell.
-        let former = renamed(path);
-        let logs = former.as_deref().into_iter().chain([path]);
-        Self(logs.filter_map(|path| Tail::open(path, LOOK_BACK).ok()).collect())
+        let rotated = latest_rotation(path);
+        let logs = rotated.as_deref().into_iter().chain([path]);
+        Self(logs.filter_map(|path| LogTail::open(path, MAX_SCAN_BYTES).ok()).collect())
     }
 
     /// Writes a line for each stream that was left open. Reads files, so it blocks.
-    pub fn tell(self, sink: &AuditSink) {
-        let mut open = Open::default();
+    pub fn write_lost_records(self, sink: &AuditSink) {
+        let mut open = OpenStreams::default();
         for tail in self.0 {
-            if let Err(error) = tail.each_line(|line| open.note(line)) {
+            if let Err(error) = tail.for_each_line(|line| open.observe(line)) {
                 tracing::warn!(%error, "the audit log cannot be read: some streams that were left open may have no `lost` line");
             }
         }
-        let (now, mut lines) = (SystemTime::now(), Lines::default());
-        let found = open.lines.len();
-        for line in open.lines.values().filter_map(|line| Fields::of_lost(line, now)) {
-            sink.write_lost(&mut lines, &line);
+        let (now, mut buffer) = (SystemTime::now(), RecordBuffer::default());
+        let found = open.records.len();
+        for record in open.records.values().filter_map(|record| OrderedFields::lost_from_open(record, now)) {
+            sink.write_lost(&mut buffer, &record);
         }
-        sink.flush_lost(&mut lines);
+        sink.flush_lost(&mut buffer);
         if found > 0 {
-            let left_out = open.left_out;
+            let dropped = open.dropped;
             tracing::warn!(
                 found,
-                left_out,
+                dropped,
                 "streams were open when the process before this one was killed: see `lost` in the audit log"
             );
         }
     }
 }
 
-impl Open {
-    fn note(&mut self, line: &[u8]) {
+impl OpenStreams {
+    fn observe(&mut self, line: &[u8]) {
         // A summary has no id, and half a line no end.
-        let Ok(Head { kind, decision_id }) = serde_json::from_slice(line) else { return };
+        let Ok(RecordHeader { kind, decision_id }) = serde_json::from_slice(line) else { return };
         match kind {
-            "open" if self.bytes + line.len() > HELD_MAX => self.left_out += 1,
+            "open" if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
             "open" => {
                 self.bytes += line.len();
-                self.lines.insert(decision_id.to_owned(), line.to_vec());
+                self.records.insert(decision_id.to_owned(), line.to_vec());
             }
             "close" | "lost" => {
-                self.bytes -= self.lines.remove(decision_id).map_or(0, |line| line.len());
+                self.bytes -= self.records.remove(decision_id).map_or(0, |line| line.len());
             }
             _ => {}
         }
     }
 }
 
-impl Fields {
+impl OrderedFields {
     /// The line about the end of a stream of which only the `open` line is known.
-    fn of_lost(open: &[u8], now: SystemTime) -> Option<Self> {
+    fn lost_from_open(open: &[u8], now: SystemTime) -> Option<Self> {
         let Self(mut fields) = serde_json::from_slice(open).ok()?;
-        fields.retain(|(name, _)| !UNKNOWN.contains(&name.as_str()));
+        fields.retain(|(name, _)| !DROPPED_FIELDS.contains(&name.as_str()));
         for (name, value) in &mut fields {
             match name.as_str() {
                 "time" => *value = humantime::format_rfc3339_micros(now).to_string().into(),
-                "kind" => *value = serde_json::to_value(Kind::Lost).ok()?,
+                "kind" => *value = serde_json::to_value(RecordKind::Lost).ok()?,
                 _ => {}
             }
         }
@@ -114,31 +114,31 @@ impl Fields {
     }
 }
 
-impl<'de> Deserialize<'de> for Fields {
+impl<'de> Deserialize<'de> for OrderedFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct InOrder;
+        struct OrderedFieldsVisitor;
 
-        impl<'de> Visitor<'de> for InOrder {
-            type Value = Fields;
+        impl<'de> Visitor<'de> for OrderedFieldsVisitor {
+            type Value = OrderedFields;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an audit line")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields, A::Error> {
                 let mut fields = Vec::new();
                 while let Some(field) = map.next_entry()? {
                     fields.push(field);
                 }
-                Ok(Fields(fields))
+                Ok(OrderedFields(fields))
             }
         }
 
-        deserializer.deserialize_map(InOrder)
+        deserializer.deserialize_map(OrderedFieldsVisitor)
     }
 }
 
-impl Serialize for Fields {
+impl Serialize for OrderedFields {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
@@ -151,15 +151,15 @@ mod tests {
     use super::*;
 
     fn open_after(lines: &[&str]) -> Vec<String> {
-        let mut open = Open::default();
-        lines.iter().for_each(|line| open.note(line.as_bytes()));
-        let mut ids: Vec<_> = open.lines.into_keys().collect();
+        let mut open = OpenStreams::default();
+        lines.iter().for_each(|line| open.observe(line.as_bytes()));
+        let mut ids: Vec<_> = open.records.into_keys().collect();
         ids.sort();
         ids
     }
 
     #[test]
-    fn what_has_an_end_is_not_lost_and_what_was_told_is_not_told_again() {
+    fn ignores_closed_and_already_lost_streams() {
         let lines = [
             r#"{"kind":"open","decision_id":"1"}"#,
             r#"{"kind":"request","decision_id":"2","path":"/\"kind\":\"open\""}"#,
@@ -175,11 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_line_says_what_was_known_and_claims_nothing_about_the_end() {
+    fn lost_record_omits_stream_totals() {
         let open = r#"{"time":"2026-01-01T00:00:00.000000Z","kind":"open","decision_id":"1","verdict":"allow","bytes_in":0,"bytes_out":0,"duration_us":5,"input_hash":"1-a"}"#;
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
-        let lost = serde_json::to_string(&Fields::of_lost(open.as_bytes(), now).expect("a line")).expect("JSON");
-        let wanted = r#"{"time":"1970-01-01T00:01:00.000000Z","kind":"lost","decision_id":"1","verdict":"allow","input_hash":"1-a"}"#;
-        assert_eq!(lost, wanted);
+        let lost = serde_json::to_string(&OrderedFields::lost_from_open(open.as_bytes(), now).expect("a line")).expect("JSON");
+        let expected = r#"{"time":"1970-01-01T00:01:00.000000Z","kind":"lost","decision_id":"1","verdict":"allow","input_hash":"1-a"}"#;
+        assert_eq!(lost, expected);
     }
 }

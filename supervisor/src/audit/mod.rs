@@ -20,8 +20,8 @@ mod record;
 mod sink;
 
 pub use entry::Entry;
-pub use line::{Dest, Kind, Line, Verdict};
-pub use lost::Leftovers;
-pub use nova_daemon::audit::FLUSH_EVERY;
-pub use record::{Record, Sent, Tried};
+pub use line::{Dest, RecordKind, AuditEvent, Verdict};
+pub use lost::LostStreamScan;
+pub use nova_daemon::audit::FLUSH_INTERVAL;
+pub use record::{Record, SentRecord, AttemptRecord};
 pub use sink::{AuditSink, next_decision_id};

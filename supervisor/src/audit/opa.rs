@@ -13,15 +13,15 @@ use nova_engine::input::Input;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::line::{Kind, Line};
+use super::line::{RecordKind, AuditEvent};
 
 /// The rule that is asked, as OPA writes it.
-const PATH: &str = "nova/authz/decision";
+const DECISION_PATH: &str = "nova/authz/decision";
 
 /// What is the same in every event of this process.
-pub(super) struct Events {
+pub(super) struct DecisionLogEncoder {
     labels: Labels,
-    asked: AtomicU64,
+    next_req_id: AtomicU64,
 }
 
 /// Who decided.
@@ -40,7 +40,7 @@ struct Event<'a> {
     decision_id: &'a str,
     bundles: Bundles<'a>,
     path: &'static str,
-    input: Asked<'a>,
+    input: MaskedInput<'a>,
     result: &'a Decision,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     erased: Vec<String>,
@@ -53,7 +53,7 @@ struct Event<'a> {
 /// An input, without what no rule reads.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Asked<'a> {
+enum MaskedInput<'a> {
     Whole(&'a Input),
     Masked(Value),
 }
@@ -68,59 +68,59 @@ struct Revision<'a> {
     revision: &'a str,
 }
 
-impl Events {
+impl DecisionLogEncoder {
     pub(super) fn new(node: &str) -> io::Result<Self> {
         let mut id = [0; 16];
         getrandom::fill(&mut id).map_err(|error| io::Error::other(error.to_string()))?;
         let labels = Labels { id: hex::encode(id), node: node.to_owned(), version: env!("CARGO_PKG_VERSION") };
-        Ok(Self { labels, asked: AtomicU64::new(1) })
+        Ok(Self { labels, next_req_id: AtomicU64::new(1) })
     }
 
     /// Writes the event of a line in which a policy was asked.
-    pub(super) fn write(&self, line: &Line, to: &mut Vec<u8>) -> serde_json::Result<()> {
-        let (Some((time, decision)), Some(policy), Some(input)) = (&line.decision, &line.policy, &line.input) else {
+    pub(super) fn write(&self, record: &AuditEvent, out: &mut Vec<u8>) -> serde_json::Result<()> {
+        let (Some((time, decision)), Some(policy), Some(input)) = (&record.decision, &record.policy, &record.input) else {
             return Ok(());
         };
         // The event was written with the `open` line.
-        if line.kind == Kind::Close {
+        if record.kind == RecordKind::Close {
             return Ok(());
         }
         let (input, erased) = mask(policy, input)?;
         let event = Event {
             labels: &self.labels,
-            decision_id: &line.decision_id,
+            decision_id: &record.decision_id,
             bundles: Bundles { nova: Revision { revision: policy.revision() } },
-            path: PATH,
+            path: DECISION_PATH,
             input,
             result: decision,
             erased,
-            requested_by: line.src.map_or_else(|| line.endpoint.ip.to_string(), |src| src.to_string()),
+            requested_by: record.src.map_or_else(|| record.endpoint.ip.to_string(), |src| src.to_string()),
             timestamp: humantime::format_rfc3339_nanos(*time).to_string(),
-            req_id: self.asked.fetch_add(1, Ordering::Relaxed),
+            req_id: self.next_req_id.fetch_add(1, Ordering::Relaxed),
         };
-        serde_json::to_writer(&mut *to, &event)?;
-        to.push(b'\n');
+        serde_json::to_writer(&mut *out, &event)?;
+        out.push(b'\n');
         Ok(())
     }
 }
 
 /// Removes from the input's token what no rule of its issuer reads, and gives JSON pointers to what was removed. An
 /// input has no other secret: there is no query, header or body in it.
-fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(Asked<'a>, Vec<String>)> {
-    let Some(token) = input.token() else { return Ok((Asked::Whole(input), Vec::new())) };
+fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(MaskedInput<'a>, Vec<String>)> {
+    let Some(token) = input.token() else { return Ok((MaskedInput::Whole(input), Vec::new())) };
     let rules = policy.data().ingress.get(input.workload()).and_then(|ports| ports.get(input.port()?));
     let rules = rules.and_then(|port| port.jwt.get(&*token.issuer)).into_iter().flatten();
-    let wanted: Vec<_> = rules.filter_map(|rule| rule.jwt.as_ref()).collect();
-    let read: BTreeSet<&str> = wanted.iter().flat_map(|want| want.claims.keys()).map(String::as_str).collect();
+    let conditions: Vec<_> = rules.filter_map(|rule| rule.jwt.as_ref()).collect();
+    let used_claims: BTreeSet<&str> = conditions.iter().flat_map(|condition| condition.claims.keys()).map(String::as_str).collect();
     let mut value = serde_json::to_value(input)?;
     let mut erased = Vec::new();
-    if wanted.iter().all(|want| want.subject.is_empty()) {
+    if conditions.iter().all(|condition| condition.subject.is_empty()) {
         erase(&mut value["jwt"], "subject", "/input/jwt", &mut erased);
     }
-    for claim in token.claims.keys().filter(|claim| !read.contains(&***claim)) {
+    for claim in token.claims.keys().filter(|claim| !used_claims.contains(&***claim)) {
         erase(&mut value["jwt"]["claims"], claim, "/input/jwt/claims", &mut erased);
     }
-    Ok((Asked::Masked(value), erased))
+    Ok((MaskedInput::Masked(value), erased))
 }
 
 fn erase(object: &mut Value, name: &str, pointer: &str, erased: &mut Vec<String>) {
@@ -145,7 +145,7 @@ mod tests {
     const ISSUER: &str = "https://issuer.example";
 
     /// An input with a token of this issuer.
-    fn asked(issuer: &str) -> Input {
+    fn input_with_token(issuer: &str) -> Input {
         let claim = |name: &str| (Arc::from(name), vec![Arc::from(format!("secret of {name}"))]);
         let claims = BTreeMap::from(["group", "email", "a/b~c"].map(claim));
         let token = Token { issuer: issuer.into(), subject: Some("secret of sub".into()), claims };
@@ -156,21 +156,21 @@ mod tests {
 
     fn rules(subject: &str) -> NodeData {
         let claims = BTreeMap::from([("group".to_owned(), BTreeMap::from([("staff".to_owned(), true)]))]);
-        let want = TokenEntry { issuer: ISSUER.to_owned(), subject: subject.to_owned(), claims };
-        let rule = RuleEntry { id: "r".to_owned(), rank: 1, l4: true, jwt: Some(want), ..RuleEntry::default() };
+        let condition = TokenEntry { issuer: ISSUER.to_owned(), subject: subject.to_owned(), claims };
+        let rule = RuleEntry { id: "r".to_owned(), rank: 1, l4: true, jwt: Some(condition), ..RuleEntry::default() };
         let port = IngressPort { jwt: BTreeMap::from([(ISSUER.to_owned(), vec![rule])]), ..IngressPort::default() };
         let ingress = BTreeMap::from([("a".to_owned(), BTreeMap::from([("web".to_owned(), port)]))]);
         NodeData { ingress, ..NodeData::default() }
     }
 
     fn masked(policy: &Policy, issuer: &str) -> (Value, Vec<String>) {
-        let input = asked(issuer);
-        let (asked, erased) = mask(policy, &input).expect("JSON");
-        (serde_json::to_value(&asked).expect("JSON"), erased)
+        let input = input_with_token(issuer);
+        let (masked_input, erased) = mask(policy, &input).expect("JSON");
+        (serde_json::to_value(&masked_input).expect("JSON"), erased)
     }
 
     #[test]
-    fn of_a_token_only_what_rules_read_is_told_and_the_rest_is_named() {
+    fn masks_token_fields_unused_by_rules() {
         let (input, erased) = masked(&policy(1, rules("")), ISSUER);
         assert_eq!(input["jwt"], json!({"issuer": ISSUER, "claims": {"group": ["secret of group"]}}));
         assert_eq!(erased, ["/input/jwt/subject", "/input/jwt/claims/a~1b~0c", "/input/jwt/claims/email"]);

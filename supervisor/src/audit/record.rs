@@ -15,7 +15,7 @@ use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input};
 
 use super::entry::Entry;
-use super::line::{Kind, Verdict};
+use super::line::{RecordKind, Verdict};
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
@@ -28,42 +28,42 @@ pub struct Record {
 }
 
 /// The record of a call that has reached the other side, at least in part: it may fail, but cannot be denied any more.
-pub struct Sent(Entry);
+pub struct SentRecord(Entry);
 
 /// The record of a call after an attempt to send it.
-pub enum Tried {
+pub enum AttemptRecord {
     /// Nothing of the call has reached the other side.
     Unsent(Record),
     /// Something of the call has reached the other side, or may have.
-    Sent(Sent),
+    Sent(SentRecord),
 }
 
 impl Record {
     /// Opens a record about a connection or request of an endpoint.
     #[must_use]
-    pub fn open(sink: &Arc<AuditSink>, kind: Kind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
+    pub fn open(sink: &Arc<AuditSink>, kind: RecordKind, direction: Direction, endpoint: &Arc<EndpointSpec>) -> Self {
         Self { entry: Entry::open(sink, kind, direction, endpoint), granted: None }
     }
 
     /// Notes a decision of the engine, with its input and its bundle.
-    pub fn decided(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
-        let has_events = self.sink.has_events();
-        let line = &mut *self.entry.line;
-        line.policy = Some(Arc::clone(policy));
-        line.engine = policy.engine_name();
-        line.phase = Some(input.phase());
-        line.input = Some(Arc::clone(input));
-        if has_events {
-            line.decision = Some((SystemTime::now(), decision.clone()));
+    pub fn set_decision(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
+        let has_decision_log = self.sink.has_decision_log();
+        let event = &mut *self.entry.event;
+        event.policy = Some(Arc::clone(policy));
+        event.engine = policy.engine_name();
+        event.phase = Some(input.phase());
+        event.input = Some(Arc::clone(input));
+        if has_decision_log {
+            event.decision = Some((SystemTime::now(), decision.clone()));
         }
     }
 
     /// Denies the call without a decision, and removes an earlier decision from this record.
-    pub fn undecided(&mut self, reason: Reason) {
-        let line = &mut *self.entry.line;
-        (line.policy, line.input, line.decision) = (None, None, None);
-        (line.engine, line.phase) = ("", None);
-        (line.rule, line.credential) = Default::default();
+    pub fn deny_without_decision(&mut self, reason: Reason) {
+        let event = &mut *self.entry.event;
+        (event.policy, event.input, event.decision) = (None, None, None);
+        (event.engine, event.phase) = ("", None);
+        (event.rule, event.credential) = Default::default();
         self.deny(reason);
     }
 
@@ -73,17 +73,17 @@ impl Record {
         let is_granted = verdict != Verdict::Deny && reason != Reason::Connect;
         self.granted = is_granted.then_some((verdict, reason));
         let (verdict, reason) = if is_granted { (Verdict::Error, Reason::Aborted) } else { (verdict, reason) };
-        let line = &mut *self.entry.line;
-        (line.verdict, line.reason) = (verdict, reason);
-        line.rule = Arc::clone(rule);
-        line.credential = Arc::clone(credential);
+        let event = &mut *self.entry.event;
+        (event.verdict, event.reason) = (verdict, reason);
+        event.rule = Arc::clone(rule);
+        event.credential = Arc::clone(credential);
     }
 
     /// Refused.
     pub fn deny(&mut self, reason: Reason) {
         self.granted = None;
-        self.entry.line.verdict = Verdict::Deny;
-        self.entry.line.reason = reason;
+        self.entry.event.verdict = Verdict::Deny;
+        self.entry.event.reason = reason;
     }
 
     /// Writes an `open` line now: there is a connection to the other side, but nothing was sent yet. The record goes on
@@ -95,46 +95,46 @@ impl Record {
 
     /// Something of the call reaches the other side.
     #[must_use]
-    pub fn sent(mut self) -> Sent {
+    pub fn into_sent(mut self) -> SentRecord {
         self.allow();
-        Sent(self.entry)
+        SentRecord(self.entry)
     }
 
     /// The record after an attempt to send: `has_left` says whether something may have reached the other side.
     #[must_use]
-    pub fn tried(self, has_left: bool) -> Tried {
-        if has_left { Tried::Sent(self.sent()) } else { Tried::Unsent(self) }
+    pub fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
+        if maybe_sent { AttemptRecord::Sent(self.into_sent()) } else { AttemptRecord::Unsent(self) }
     }
 
     /// Notes why a call was cut, before its record is dropped. [`Reason::Malformed`] is a fault of the caller.
-    pub fn cut(&mut self, has_left: bool, close: Reason) {
-        match (has_left, close) {
+    pub fn abort(&mut self, maybe_sent: bool, close: Reason) {
+        match (maybe_sent, close) {
             (true, Reason::Malformed) => self.fail(close),
             (false, Reason::Malformed) => self.deny(close),
             (true, _) => self.allow(),
             (false, _) => {}
         }
-        self.close(close);
+        self.set_close_reason(close);
     }
 
     fn allow(&mut self) {
         if let Some((verdict, reason)) = self.granted.take() {
-            self.entry.line.verdict = verdict;
-            self.entry.line.reason = reason;
+            self.entry.event.verdict = verdict;
+            self.entry.event.reason = reason;
         }
     }
 }
 
-impl Sent {
+impl SentRecord {
     /// Writes an `open` line now; the record goes on as the `close` line.
     pub fn write_open(&mut self) {
         self.0.write_open();
     }
 }
 
-impl Tried {
+impl AttemptRecord {
     /// Ends the call for a fault of its caller: a denial if nothing was sent, an error if something was.
-    pub fn refuse(&mut self, reason: Reason) {
+    pub fn reject(&mut self, reason: Reason) {
         match self {
             Self::Unsent(record) => record.deny(reason),
             Self::Sent(record) => record.fail(reason),
@@ -156,7 +156,7 @@ impl DerefMut for Record {
     }
 }
 
-impl Deref for Sent {
+impl Deref for SentRecord {
     type Target = Entry;
 
     fn deref(&self) -> &Entry {
@@ -164,13 +164,13 @@ impl Deref for Sent {
     }
 }
 
-impl DerefMut for Sent {
+impl DerefMut for SentRecord {
     fn deref_mut(&mut self) -> &mut Entry {
         &mut self.0
     }
 }
 
-impl Deref for Tried {
+impl Deref for AttemptRecord {
     type Target = Entry;
 
     fn deref(&self) -> &Entry {
@@ -181,7 +181,7 @@ impl Deref for Tried {
     }
 }
 
-impl DerefMut for Tried {
+impl DerefMut for AttemptRecord {
     fn deref_mut(&mut self) -> &mut Entry {
         match self {
             Self::Unsent(record) => record,

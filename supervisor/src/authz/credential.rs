@@ -9,13 +9,13 @@ use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input, Phase};
 
-use crate::credentials::{Absent, Credential, Credentials, Fault, Injection};
+use crate::credentials::{UnavailableReason, Credential, Credentials, InjectionError, Injection};
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
 /// Why a granted call does not get its credential, and so is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoCredential {
+pub enum CredentialDenialReason {
     /// The credential's declaration does not list the host of the call.
     Host,
     /// The call is not a request that leaves over TLS.
@@ -30,7 +30,7 @@ pub enum NoCredential {
     Form,
 }
 
-impl NoCredential {
+impl CredentialDenialReason {
     /// The reason in the record.
     #[must_use]
     pub fn reason(self) -> Reason {
@@ -49,16 +49,16 @@ impl NoCredential {
             Self::Pod => "credential_pod",
             Self::Missing => "credential_missing",
             Self::Stale => "credential_stale",
-            Self::Form => Fault::Form.as_str(),
+            Self::Form => InjectionError::Form.as_str(),
         }
     }
 }
 
-impl From<Absent> for NoCredential {
-    fn from(absent: Absent) -> Self {
-        match absent {
-            Absent::Missing => Self::Missing,
-            Absent::Stale => Self::Stale,
+impl From<UnavailableReason> for CredentialDenialReason {
+    fn from(reason: UnavailableReason) -> Self {
+        match reason {
+            UnavailableReason::Missing => Self::Missing,
+            UnavailableReason::Stale => Self::Stale,
         }
     }
 }
@@ -67,43 +67,43 @@ impl From<Absent> for NoCredential {
 ///
 /// # Errors
 /// Why the call must not pass.
-pub(super) fn of_grant(
+pub(super) fn for_decision(
     policy: &Policy,
     input: &Input,
     decision: &Decision,
     credentials: &Credentials,
     endpoint: Option<&EndpointSpec>,
-) -> Result<Option<Arc<Credential>>, NoCredential> {
+) -> Result<Option<Arc<Credential>>, CredentialDenialReason> {
     if !decision.allow || decision.credential.is_empty() {
         return Ok(None);
     }
     let name = &*decision.credential;
-    let declared = declared(policy, input, decision).ok_or(NoCredential::Host)?;
-    if decision.would_deny || !goes_over_tls(policy, input, decision) {
-        return Err(NoCredential::Plaintext);
+    let declaration = find_declaration(policy, input, decision).ok_or(CredentialDenialReason::Host)?;
+    if decision.would_deny || !is_sent_over_tls(policy, input, decision) {
+        return Err(CredentialDenialReason::Plaintext);
     }
-    let endpoint = endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(NoCredential::Pod)?;
-    let held = credentials.get(&endpoint.workload, name)?;
-    if Injection::fits(&held, &declared.form) { Ok(Some(held)) } else { Err(NoCredential::Form) }
+    let endpoint = endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
+    let credential = credentials.get(&endpoint.workload, name)?;
+    if Injection::is_compatible(&credential, &declaration.form) { Ok(Some(credential)) } else { Err(CredentialDenialReason::Form) }
 }
 
 /// Whether the policy lets the call's destination see the credential of this decision. The compiler makes sure of it;
 /// the check is for a bundle that somebody else made, which must not be able to send a secret elsewhere.
-pub(super) fn may_go(policy: &Policy, input: &Input, decision: &Decision) -> bool {
+pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     decision.credential.is_empty()
-        || (declared(policy, input, decision).is_some() && goes_over_tls(policy, input, decision))
+        || (find_declaration(policy, input, decision).is_some() && is_sent_over_tls(policy, input, decision))
 }
 
 /// The credential's declaration, if it lists the host of the call.
-fn declared<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
-    let declared = policy.data().credentials.get(&*decision.credential)?;
+fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
+    let declaration = policy.data().credentials.get(&*decision.credential)?;
     let host = input.dest_host()?;
-    declared.hosts.iter().any(|listed| listed == host).then_some(declared)
+    declaration.hosts.iter().any(|listed| listed == host).then_some(declaration)
 }
 
 /// Whether the call is a request, and leaves in TLS that the supervisor starts and verifies by the
 /// call's host name.
-fn goes_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
+fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     let is_request = (input.direction(), input.phase()) == (Direction::Egress, Phase::Request);
     let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| is_request) else { return false };
     let target = policy.egress_target(input.workload(), &decision.rule_id, host, port);

@@ -13,14 +13,14 @@ use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
 
-use self::cache::Memory;
-pub use self::credential::NoCredential;
+use self::cache::DecisionCache;
+pub use self::credential::CredentialDenialReason;
 use crate::audit::{AuditSink, Record, Verdict};
-use crate::conn::{Cut, Event};
+use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credential, Credentials};
 use crate::endpoint::EndpointSpec;
 use crate::limits::memory::uncharged;
-use crate::net::stream::Plaintext;
+use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
 
@@ -43,13 +43,13 @@ pub struct Permit {
 
 impl Permit {
     /// The same permit, for a request whose target has characters that only the gate of HTTP/1.1 can write.
-    pub fn in_http1(self) -> Self {
+    pub fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
     }
 
     /// Whether the request must leave in HTTP/1.1: because it asks for an upgrade, or because of its target.
     #[must_use]
-    pub fn wants_http1(&self) -> bool {
+    pub fn requires_http1(&self) -> bool {
         self.only_http1 || self.input.upgrade().is_some()
     }
 
@@ -74,8 +74,8 @@ impl Permit {
     /// The credential that goes with the call, and how it is injected.
     #[must_use]
     pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
-        let held = self.credential.as_ref()?;
-        Some((held, &self.policy.data().credentials.get(held.name())?.form))
+        let credential = self.credential.as_ref()?;
+        Some((credential, &self.policy.data().credentials.get(credential.name())?.form))
     }
 
     /// Where the granting egress rule leads. None for ingress and in the connect phase, which open nothing outside.
@@ -86,14 +86,14 @@ impl Permit {
     }
 
     /// Whether `now` leads to the same destination in the same way, and still trusts each CA that `self` trusts for it.
-    fn leads_as(&self, now: &Self) -> bool {
-        let (before, after) = match (self.target(), now.target()) {
+    fn is_target_preserved_by(&self, new: &Self) -> bool {
+        let (before, after) = match (self.target(), new.target()) {
             (Some(before), Some(after)) => (before, after),
             (before, after) => return before.is_none() && after.is_none(),
         };
-        let still_believed = now.external_ca();
-        let mut believed = self.external_ca().into_iter().flatten();
-        before.is_kept_by(after) && believed.all(|one| still_believed.is_some_and(|all| all.contains(one)))
+        let new_cas = new.external_ca();
+        let mut old_cas = self.external_ca().into_iter().flatten();
+        before.is_preserved_by(after) && old_cas.all(|ca| new_cas.is_some_and(|cas| cas.contains(ca)))
     }
 
     /// The certificates of the CA that the granting rule names for its destination.
@@ -105,18 +105,18 @@ impl Permit {
     /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
     /// `https://` request under a rule that would pass the client's own TLS.
     #[must_use]
-    pub fn takes_tls(&self) -> bool {
+    pub fn originates_tls(&self) -> bool {
         match self.target() {
             Some(EgressTarget::External { tls: UpstreamTls::Passthrough, .. } | EgressTarget::Cidr { .. }) => {
                 self.is_https
             }
-            target => target.is_some_and(EgressTarget::takes_tls),
+            target => target.is_some_and(EgressTarget::originates_tls),
         }
     }
 
     /// Whether the permit sends a request out without TLS. Not so an opaque stream, which leaves as the app sent it.
     fn strips_tls(&self) -> bool {
-        self.input.phase() == Phase::Request && self.target().is_some() && !self.takes_tls()
+        self.input.phase() == Phase::Request && self.target().is_some() && !self.originates_tls()
     }
 
     /// What may be pinged. None unless a rule for ICMP granted the permit.
@@ -143,23 +143,23 @@ pub struct Decider {
     audit: Arc<AuditSink>,
     credentials: Arc<Credentials>,
     /// Features of this supervisor that some egress rules need, such as `via`.
-    can: Vec<Arc<str>>,
+    features: Vec<Arc<str>>,
     engine: RefCell<Evaluator>,
-    memory: RefCell<Memory>,
+    cache: RefCell<DecisionCache>,
 }
 
 impl Decider {
     /// A decider for this thread.
     #[must_use]
     pub fn new(policy: Arc<PolicyCell>, audit: Arc<AuditSink>, credentials: Arc<Credentials>) -> Self {
-        let (engine, memory) = (RefCell::default(), RefCell::default());
-        Self { policy, audit, credentials, can: Vec::new(), engine, memory }
+        let (engine, cache) = (RefCell::default(), RefCell::default());
+        Self { policy, audit, credentials, features: Vec::new(), engine, cache }
     }
 
     /// The same decider, for a supervisor with these features, which some egress rules need.
     #[must_use]
-    pub fn able(self, can: Vec<Arc<str>>) -> Self {
-        Self { can, ..self }
+    pub fn with_features(self, features: Vec<Arc<str>>) -> Self {
+        Self { features, ..self }
     }
 
     /// Decides `input`, writes the answer into `record`, and gives a permit or the reason for a denial.
@@ -167,7 +167,7 @@ impl Decider {
     /// # Errors
     /// The reason of the denial, which the record holds already.
     pub fn decide(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
-        self.decide_read(input, None, record)
+        self.decide_request(input, None, record)
     }
 
     /// Decides a request. `came` proves that the request reached the supervisor without TLS. Without that proof, no
@@ -175,8 +175,8 @@ impl Decider {
     ///
     /// # Errors
     /// As [`Decider::decide`].
-    pub fn decide_read(&self, input: Input, came: Option<Plaintext>, record: &mut Record) -> Result<Permit, Reason> {
-        self.grant(input, came, false, record)
+    pub fn decide_request(&self, input: Input, plaintext: Option<PlaintextProof>, record: &mut Record) -> Result<Permit, Reason> {
+        self.authorize(input, plaintext, false, record)
     }
 
     /// Decides a proxy request for an `https://` URL, which must leave over TLS.
@@ -184,51 +184,51 @@ impl Decider {
     /// # Errors
     /// As [`Decider::decide`].
     pub fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
-        self.grant(input, None, true, record)
+        self.authorize(input, None, true, record)
     }
 
-    fn grant(
+    fn authorize(
         &self,
         input: Input,
-        came: Option<Plaintext>,
+        plaintext: Option<PlaintextProof>,
         is_https: bool,
         record: &mut Record,
     ) -> Result<Permit, Reason> {
-        let Some(policy) = self.current() else {
-            record.undecided(Reason::NoPolicy);
+        let Some(policy) = self.current_policy() else {
+            record.deny_without_decision(Reason::NoPolicy);
             return Err(Reason::NoPolicy);
         };
         if !self.audit.is_writable() {
-            record.undecided(Reason::AuditUnavailable);
+            record.deny_without_decision(Reason::AuditUnavailable);
             return Err(Reason::AuditUnavailable);
         }
-        let input = with_abilities(input, &self.can);
-        let (input, decision) = self.answer(&policy, record.pod_uid().as_str(), input);
-        record.decided(&policy, &input, &decision);
-        let reason = reason_of(decision.reason);
+        let input = attach_features(input, &self.features);
+        let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
+        record.set_decision(&policy, &input, &decision);
+        let reason = to_reason(decision.reason);
         let verdict = match (decision.allow, decision.would_deny) {
             (false, _) => Verdict::Deny,
             (true, true) => Verdict::WouldDeny,
             (true, false) => Verdict::Allow,
         };
         if input.direction() == Direction::Egress {
-            record.detail(hint_of(&input, reason));
+            record.set_detail(denial_hint(&input, reason));
         }
         record.verdict(verdict, reason, &decision.rule_id, &decision.credential);
         let endpoint = Some(record.endpoint());
-        let credential = match credential::of_grant(&policy, &input, &decision, &self.credentials, endpoint) {
+        let credential = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
             Ok(credential) => credential,
-            Err(missing) => {
-                record.deny(missing.reason());
-                record.detail(missing.as_str());
-                return Err(missing.reason());
+            Err(error) => {
+                record.deny(error.reason());
+                record.set_detail(error.as_str());
+                return Err(error.reason());
             }
         };
         if !decision.allow {
             return Err(reason);
         }
         let permit = Permit { input, decision, policy, credential, only_http1: false, is_https };
-        if came.is_none() && permit.strips_tls() {
+        if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
         }
@@ -237,25 +237,25 @@ impl Decider {
 
     /// Whether the active policy grants `input`. Gives no permit and writes no record.
     #[must_use]
-    pub fn would_grant(&self, endpoint: &str, input: Input) -> bool {
-        let input = with_abilities(input, &self.can);
-        self.current().is_some_and(|policy| self.answer(&policy, endpoint, input).1.allow)
+    pub fn would_allow(&self, endpoint: &str, input: Input) -> bool {
+        let input = attach_features(input, &self.features);
+        self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
     }
 
     /// Whether the active policy still grants what `permit` allowed. While no policy is active, nothing new is allowed,
     /// but what is open stays.
     #[must_use]
     pub fn still_allows(&self, permit: &Permit) -> bool {
-        let Some(policy) = self.current() else { return true };
+        let Some(policy) = self.current_policy() else { return true };
         // A decision is a function of bundle and input: on the same bundle it is the same.
         if Arc::ptr_eq(&policy, &permit.policy) {
             return true;
         }
-        let decision = self.once_more(&policy, &permit.input);
+        let decision = self.reevaluate(&policy, &permit.input);
         // The request was sent with one credential. Under a rule that names another one, it would be another call.
-        let is_same = permit.credential.as_ref().is_none_or(|held| held.name() == &*decision.credential);
+        let same_credential = permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
         let input = Arc::clone(&permit.input);
-        let now = Permit {
+        let new_permit = Permit {
             input,
             decision,
             policy,
@@ -263,39 +263,39 @@ impl Decider {
             only_http1: permit.only_http1,
             is_https: permit.is_https,
         };
-        now.decision.allow
-            && is_same
-            && permit.leads_as(&now)
-            && credential::may_go(&now.policy, &now.input, &now.decision)
+        new_permit.decision.allow
+            && same_credential
+            && permit.is_target_preserved_by(&new_permit)
+            && credential::may_send(&new_permit.policy, &new_permit.input, &new_permit.decision)
     }
 
     /// Decides `input`, from memory if the engine has decided the same input on this bundle before: asking the engine
     /// costs more than everything else that happens to a request in this process.
-    fn answer(&self, policy: &Policy, endpoint: &str, input: Input) -> (Arc<Input>, Decision) {
-        if let Some(known) = self.memory.borrow_mut().recall(endpoint, &input) {
-            return known;
+    fn evaluate_cached(&self, policy: &Policy, endpoint: &str, input: Input) -> (Arc<Input>, Decision) {
+        if let Some(cached) = self.cache.borrow_mut().get(endpoint, &input) {
+            return cached;
         }
         let decision = self.evaluate(policy, &input);
         let input = Arc::new(input);
-        self.memory.borrow_mut().keep(endpoint, &input, &decision);
+        self.cache.borrow_mut().insert(endpoint, &input, &decision);
         (input, decision)
     }
 
     /// Decides the input of an earlier permit again. Most open streams and requests have equal inputs.
-    fn once_more(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
+    fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
         // All endpoints of a workload get the same decisions, so the workload can be the key.
         let endpoint = input.workload();
-        if let Some((_, known)) = self.memory.borrow_mut().recall(endpoint, input) {
-            return known;
+        if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
+            return cached;
         }
         let decision = self.evaluate(policy, input);
-        self.memory.borrow_mut().keep(endpoint, input, &decision);
+        self.cache.borrow_mut().insert(endpoint, input, &decision);
         decision
     }
 
     /// The active bundle, as this thread's own handle.
-    fn current(&self) -> Option<Arc<Policy>> {
-        self.memory.borrow_mut().follow(self.policy.peek().as_ref())
+    fn current_policy(&self) -> Option<Arc<Policy>> {
+        self.cache.borrow_mut().sync_policy(self.policy.peek().as_ref())
     }
 
     fn evaluate(&self, policy: &Policy, input: &Input) -> Decision {
@@ -304,14 +304,14 @@ impl Decider {
 }
 
 /// A detail that helps the operator to see why; the caller is not told.
-fn hint_of(input: &Input, reason: Reason) -> &'static str {
+fn denial_hint(input: &Input, reason: Reason) -> &'static str {
     let is_address = || input.dest_host().is_some_and(|host| host.parse::<IpAddr>().is_ok());
     // A ping always names an address.
     if reason == Reason::NoGrant && input.icmp().is_none() && is_address() { ADDRESS_WITHOUT_RULE } else { "" }
 }
 
 /// What `policy` decides about `input`, for an operator who asks. Gives no permit.
-pub fn verdict_of(policy: &Policy, input: &Input) -> Decision {
+pub fn dry_run(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
 }
 
@@ -325,31 +325,31 @@ pub fn check_credential(
     decision: &Decision,
     credentials: &Credentials,
     endpoint: Option<&EndpointSpec>,
-) -> Result<(), NoCredential> {
-    credential::of_grant(policy, input, decision, credentials, endpoint).map(drop)
+) -> Result<(), CredentialDenialReason> {
+    credential::for_decision(policy, input, decision, credentials, endpoint).map(drop)
 }
 
 /// Says in an egress input which features this supervisor has, whoever asked before.
-pub fn with_abilities(input: Input, can: &[Arc<str>]) -> Input {
-    if input.direction() == Direction::Egress { input.with_abilities(can.iter().cloned()) } else { input }
+pub fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
+    if input.direction() == Direction::Egress { input.with_features(features.iter().cloned()) } else { input }
 }
 
 /// Resolves when the stream or request that `permit` allowed must end. A drain lets it finish.
-pub async fn until_revoked(cut: &mut Cut, decider: &Decider, permit: &Permit) -> Reason {
+pub async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
     loop {
-        match cut.next().await {
+        match watcher.next().await {
             // Also the first event of every watch: the policy may have changed while the destination was dialled.
-            Event::PolicyChanged if decider.still_allows(permit) => {}
-            Event::PolicyChanged => return Reason::PolicyRevoked,
-            Event::Closed => return Reason::Draining,
-            Event::Aged => return Reason::MaxLifetime,
-            Event::PeerEnded(reason) => return reason,
-            Event::Draining | Event::PeerEnding(_) => {}
+            ConnectionEvent::PolicyChanged if decider.still_allows(permit) => {}
+            ConnectionEvent::PolicyChanged => return Reason::PolicyRevoked,
+            ConnectionEvent::Closed => return Reason::Draining,
+            ConnectionEvent::LifetimeExpired => return Reason::MaxLifetime,
+            ConnectionEvent::Abort(reason) => return reason,
+            ConnectionEvent::Draining | ConnectionEvent::Shutdown(_) => {}
         }
     }
 }
 
-fn reason_of(reason: DecisionReason) -> Reason {
+fn to_reason(reason: DecisionReason) -> Reason {
     match reason {
         DecisionReason::Rule => Reason::Rule,
         DecisionReason::Connect => Reason::Connect,

@@ -4,23 +4,23 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use nova_daemon::audit::{self, Verified};
+use nova_daemon::audit::{self, VerifyReport};
 use nova_daemon::files;
 use nova_daemon::terminal::{self, CliError};
 
 #[derive(Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum AuditCommand {
     /// Check that the hash chain covers every byte of the log; exit code 1 otherwise
-    Verify(Verify),
+    Verify(VerifyArgs),
 }
 
 #[derive(Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyArgs {
     /// Audit logs, the oldest first, as rotation has left them; those of the syscall supervisor as well
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// The last hash of an earlier run, which you kept elsewhere: its line must still be there
-    #[arg(long, value_name = "HASH", value_parser = hash)]
+    #[arg(long, value_name = "HASH", value_parser = parse_hash)]
     known: Option<String>,
     /// With --known, accept that the start of the chain is missing, as after old files were deleted
     #[arg(long, requires = "known")]
@@ -31,44 +31,44 @@ pub(crate) struct Verify {
 }
 
 /// One that is mistyped must not look like a log that was written anew.
-fn hash(text: &str) -> Result<String, &'static str> {
+fn parse_hash(text: &str) -> Result<String, &'static str> {
     let is_hash = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_hash { Ok(text.to_owned()) } else { Err("give the 64 hexadecimal digits that an earlier run has printed") }
 }
 
-impl Command {
-    pub(super) fn carry_out(self) -> Result<ExitCode, CliError> {
-        let Self::Verify(Verify { files, known, partial, json }) = self;
-        let mut found = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
+impl AuditCommand {
+    pub(super) fn execute(self) -> Result<ExitCode, CliError> {
+        let Self::Verify(VerifyArgs { files, known, partial, json }) = self;
+        let mut report = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
             let remedy = files::remedy(&error, "name audit logs that this user may read");
             CliError::BadInput(format!("{}: {error}; {remedy}", file.display()))
         })?;
-        if known.is_some() && found.begins_inside && !partial {
+        if known.is_some() && report.begins_inside && !partial {
             let remedy = "name the older files too,\n  or pass --partial if they were deleted on purpose";
-            found.faults.push(format!("the start of the chain is missing: {remedy}"));
+            report.faults.push(format!("the start of the chain is missing: {remedy}"));
         }
-        let is_missing = known.is_some() && !found.has_known;
-        let text = if json { as_json(&found)? } else { for_people(&found, is_missing) };
+        let is_known_missing = known.is_some() && !report.has_known;
+        let text = if json { render_json(&report)? } else { render_text(&report, is_known_missing) };
         terminal::print(&text)?;
-        Ok(if found.faults.is_empty() && !is_missing { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if report.faults.is_empty() && !is_known_missing { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
-fn as_json(found: &Verified) -> Result<String, CliError> {
-    let text = serde_json::to_string(found).map_err(|error| CliError::Failure(error.to_string()))?;
+fn render_json(report: &VerifyReport) -> Result<String, CliError> {
+    let text = serde_json::to_string(report).map_err(|error| CliError::Failure(error.to_string()))?;
     Ok(text + "\n")
 }
 
-fn for_people(found: &Verified, is_missing: bool) -> String {
-    let Verified { lines, torn, begins_inside, faults, last, .. } = found;
+fn render_text(report: &VerifyReport, is_known_missing: bool) -> String {
+    let VerifyReport { lines, torn, begins_inside, faults, last, .. } = report;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
-    if is_missing {
+    if is_known_missing {
         text += "no line has the known hash: the log was cut, written anew, or an older file is missing here\n";
     }
     if *begins_inside {
         text += "the first line follows on one that is in none of these files\n";
     }
-    text.extend(torn.iter().map(|place| format!("{place} was torn by a crash or a full disk; the chain covers it\n")));
+    text.extend(torn.iter().map(|location| format!("{location} was torn by a crash or a full disk; the chain covers it\n")));
     if faults.is_empty() {
         return text + &format!("{lines} lines follow on each other; the last has the hash\n{last}\n");
     }

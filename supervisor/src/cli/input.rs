@@ -7,10 +7,10 @@ use nova_daemon::terminal::CliError;
 use serde_json::{Map, Value};
 
 /// More than any input has.
-const MAX_INPUT: u64 = 64 * 1024;
+const MAX_INPUT_BYTES: u64 = 64 * 1024;
 
 #[derive(Args)]
-pub(crate) struct Call {
+pub(crate) struct ExplainArgs {
     /// A pair instead: "x -> service-a GET /v1/orders", "x -> api.example.com:443"; or uds, and a pod
     #[arg(value_name = "PAIR", conflicts_with_all = ["input", "direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "method", "path"])]
     pub(super) pair: Option<String>,
@@ -79,12 +79,12 @@ enum Phase {
 }
 
 /// What stands in place of a pair when a socket is asked about.
-const SOCKET: &str = "uds";
+const SOCKET_KEYWORD: &str = "uds";
 
-impl Call {
+impl ExplainArgs {
     /// The pod, if it is the socket of an app that is asked about.
-    pub(super) fn pod_of_socket(&self) -> Result<Option<String>, CliError> {
-        let is_socket = self.pair.as_deref() == Some(SOCKET);
+    pub(super) fn socket_pod(&self) -> Result<Option<String>, CliError> {
+        let is_socket = self.pair.as_deref() == Some(SOCKET_KEYWORD);
         match &self.pod {
             Some(pod) if is_socket => Ok(Some(pod.clone())),
             None if !is_socket => Ok(None),
@@ -101,26 +101,26 @@ impl Call {
         match self.input.as_deref() {
             Some("-") => parse(&read_stdin()?),
             Some(text) => parse(text),
-            None => Ok(Value::Object(self.spelled_out())),
+            None => Ok(Value::Object(self.input_from_options())),
         }
     }
 
-    fn spelled_out(&self) -> Map<String, Value> {
-        let request = self.method.is_some() || self.path.is_some();
-        let phase = self.phase.unwrap_or(match (request, &self.icmp) {
+    fn input_from_options(&self) -> Map<String, Value> {
+        let is_request = self.method.is_some() || self.path.is_some();
+        let phase = self.phase.unwrap_or(match (is_request, &self.icmp) {
             (true, _) => Phase::Request,
             (false, Some(_)) => Phase::Opaque,
             (false, None) => Phase::Connect,
         });
-        let own_ca = || self.peer.is_some().then(|| nova_engine::input::OWN_CA.to_owned());
+        let default_ca = || self.peer.is_some().then(|| nova_engine::input::LOCAL_CA.to_owned());
         let fields = [
-            ("direction", self.direction.map(word)),
-            ("phase", Some(word(phase))),
+            ("direction", self.direction.map(value_name)),
+            ("phase", Some(value_name(phase))),
             ("source", self.source.clone()),
             ("target", self.target.clone()),
             ("port", self.port.clone()),
             ("peer", self.peer.clone()),
-            ("peer_ca", self.peer_ca.clone().or_else(own_ca)),
+            ("peer_ca", self.peer_ca.clone().or_else(default_ca)),
             ("src_ip", self.src_ip.clone()),
             ("dest_host", self.dest_host.clone()),
             ("icmp", self.icmp.clone()),
@@ -136,7 +136,7 @@ impl Call {
     }
 }
 
-fn word(value: impl ValueEnum) -> String {
+fn value_name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
@@ -148,7 +148,7 @@ fn parse(text: &str) -> Result<Value, CliError> {
 
 fn read_stdin() -> Result<String, CliError> {
     let mut text = String::new();
-    let read = std::io::stdin().take(MAX_INPUT).read_to_string(&mut text);
-    read.map_err(|error| CliError::BadInput(format!("standard input cannot be read: {error}")))?;
+    let result = std::io::stdin().take(MAX_INPUT_BYTES).read_to_string(&mut text);
+    result.map_err(|error| CliError::BadInput(format!("standard input cannot be read: {error}")))?;
     Ok(text)
 }

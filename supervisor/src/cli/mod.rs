@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use nova_daemon::admin::Ask;
+use nova_daemon::admin::AdminClient;
 use nova_daemon::terminal::{CliError, EXIT_CODES};
 use nova_supervisor::admin::protocol::Request;
 
@@ -43,60 +43,60 @@ pub(crate) enum Command {
         placements: Option<PathBuf>,
     },
     /// Show the endpoints and how far each may serve
-    Endpoints(Ask),
+    Endpoints(AdminClient),
     /// Show the open connections
-    Connections(Ask),
+    Connections(AdminClient),
     /// Show the active policy and what was wrong with the last bundle
-    Policy(Ask),
+    Policy(AdminClient),
     /// Say whether the node can serve; exit code 1 when it cannot, or one of its instances cannot
-    Ready(Ask),
+    Ready(AdminClient),
     /// Print what is counted and measured, in the text format of Prometheus
-    Metrics(Ask),
+    Metrics(AdminClient),
     /// Decide a call on the active policy and show which test of which rule failed
     #[command(after_help = EXIT_CODES)]
     Explain {
         #[command(flatten)]
-        ask: Ask,
+        client: AdminClient,
         #[command(flatten)]
-        call: Box<input::Call>,
+        call: Box<input::ExplainArgs>,
     },
     /// Decide a recorded call again, on the policy of that moment and on today's
     #[command(after_help = EXIT_CODES)]
     Replay {
         #[command(flatten)]
-        ask: Ask,
+        client: AdminClient,
         /// From the header x-nova-decision-id or an audit line
         decision_id: String,
     },
     /// Look after the audit log
     #[command(subcommand, after_help = EXIT_CODES)]
-    Audit(audit::Command),
+    Audit(audit::AuditCommand),
 }
 
 impl Command {
     /// Carries out everything but `run`.
-    pub(crate) fn carry_out(self) -> Result<ExitCode, CliError> {
+    pub(crate) fn execute(self) -> Result<ExitCode, CliError> {
         match self {
             Self::Run { .. } => Err(CliError::Failure("run is not an operator's command".into())),
             Self::Check { config, placements } => check::check(&config, placements.as_deref()),
-            Self::Endpoints(how) => how.show(&Request::Endpoints, tables::endpoints),
-            Self::Connections(how) => how.show(&Request::Connections, tables::connections),
-            Self::Policy(how) => how.show(&Request::Policy, tables::policy),
-            Self::Ready(how) => how.check(&Request::Ready, tables::ready, |answer| answer["ready"] == true),
-            Self::Metrics(how) => how.metrics(&Request::Metrics),
-            Self::Explain { ask: how, call } => {
-                if let Some(pod) = call.pod_of_socket()? {
-                    return how.show(&Request::ExplainSocket { pod }, tables::socket);
+            Self::Endpoints(client) => client.show(&Request::Endpoints, tables::endpoints),
+            Self::Connections(client) => client.show(&Request::Connections, tables::connections),
+            Self::Policy(client) => client.show(&Request::Policy, tables::policy),
+            Self::Ready(client) => client.check(&Request::Ready, tables::ready, |response| response["ready"] == true),
+            Self::Metrics(client) => client.metrics(&Request::Metrics),
+            Self::Explain { client: client, call } => {
+                if let Some(pod) = call.socket_pod()? {
+                    return client.show(&Request::ExplainSocket { pod }, tables::socket);
                 }
                 if let Some(pair) = call.pair.clone() {
                     let request = Request::ExplainPair { pair, revision: call.revision.clone() };
-                    return how.show(&request, tables::ends);
+                    return client.show(&request, tables::call_ends);
                 }
                 let input = call.input()?;
-                how.show(&Request::Explain { input }, tables::explanation)
+                client.show(&Request::Explain { input }, tables::explanation)
             }
-            Self::Replay { ask: how, decision_id } => how.find(&Request::Replay { decision_id }, tables::replay),
-            Self::Audit(command) => command.carry_out(),
+            Self::Replay { client: client, decision_id } => client.find(&Request::Replay { decision_id }, tables::replay),
+            Self::Audit(command) => command.execute(),
         }
     }
 }

@@ -9,10 +9,10 @@ use nova_supervisor::admin::protocol::{
 };
 use serde_json::{Error, Value};
 
-type Text = Result<String, Error>;
+type Rendered = Result<String, Error>;
 
-pub(super) fn endpoints(answer: &Value) -> Text {
-    let views: Vec<EndpointView> = serde_json::from_value(answer.clone())?;
+pub(super) fn endpoints(response: &Value) -> Rendered {
+    let views: Vec<EndpointView> = serde_json::from_value(response.clone())?;
     let row = |view: EndpointView| {
         // Its ports stay open while it is unhealthy, but it does not serve.
         let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
@@ -24,17 +24,17 @@ pub(super) fn endpoints(answer: &Value) -> Text {
         let open = format!("{}/{}", view.connections, view.max_connections);
         let pod = format!("{} #{}", view.pod_uid, view.generation);
         // An update that was refused has no workload.
-        let is_known = !view.workload.is_empty();
-        let workload = if is_known { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
-        let svid = view.svid_seconds_left.map(time_left).unwrap_or_default();
-        [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, mebibytes(view.memory)]
+        let has_workload = !view.workload.is_empty();
+        let workload = if has_workload { format!("{}.{}", view.workload, view.tenant) } else { String::new() };
+        let svid = view.svid_seconds_left.map(format_duration).unwrap_or_default();
+        [workload, pod, view.ip, view.backend, state, view.ports.join(" "), svid, open, format_mebibytes(view.memory)]
     };
     let header = ["workload", "pod", "ip", "backend", "state", "ports", "svid for", "open", "memory"];
     Ok(table(header, views.into_iter().map(row).collect(), "no endpoints"))
 }
 
-pub(super) fn connections(answer: &Value) -> Text {
-    let views: Vec<ConnectionView> = serde_json::from_value(answer.clone())?;
+pub(super) fn connections(response: &Value) -> Rendered {
+    let views: Vec<ConnectionView> = serde_json::from_value(response.clone())?;
     let row = |view: ConnectionView| {
         let age = format!("{}.{:03}s", view.age_ms / 1000, view.age_ms % 1000);
         [view.decision_id, view.direction, view.workload, view.peer, view.what, age]
@@ -43,33 +43,33 @@ pub(super) fn connections(answer: &Value) -> Text {
     Ok(table(header, views.into_iter().map(row).collect(), "no open connections"))
 }
 
-pub(super) fn policy(answer: &Value) -> Text {
-    let field = |name: &str| match &answer[name] {
+pub(super) fn policy(response: &Value) -> Rendered {
+    let field = |name: &str| match &response[name] {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
         other => other.to_string(),
     };
     let names = ["revision", "serial", "activated", "expires", "denies_at", "stale"];
     let mut rows: Vec<[String; 2]> = names.map(|name| [name.to_owned(), field(name)]).into();
-    if answer["serial"].is_null() {
+    if response["serial"].is_null() {
         rows = vec![["revision".to_owned(), "none: everything is denied".to_owned()]];
     }
-    let error = &answer["last_error"];
+    let error = &response["last_error"];
     if error.is_object() {
         let text = |name: &str| error[name].as_str().unwrap_or_default().to_owned();
         rows.push(["last error".to_owned(), format!("{}: {}", text("reason"), text("message"))]);
         rows.push(["since".to_owned(), text("time")]);
     }
-    for (reason, count) in answer["failures"].as_object().into_iter().flatten() {
+    for (reason, count) in response["failures"].as_object().into_iter().flatten() {
         rows.push([format!("refused: {reason}"), count.to_string()]);
     }
     Ok(table(["policy", ""], rows, ""))
 }
 
-pub(super) fn ready(answer: &Value) -> Text {
-    let view: ReadyView = serde_json::from_value(answer.clone())?;
+pub(super) fn ready(response: &Value) -> Rendered {
+    let view: ReadyView = serde_json::from_value(response.clone())?;
     let mut text = format!("{}: {}\n", if view.ready { "ready" } else { "not ready" }, cell(&view.node));
-    let row = |check: nova_supervisor::admin::protocol::CheckView| [check.name, yes(check.ok), check.message];
+    let row = |check: nova_supervisor::admin::protocol::CheckView| [check.name, yes_no(check.ok), check.message];
     text += &table(["check", "ok", "what to do"], view.checks.into_iter().map(row).collect(), "");
     let BudgetView { budget, open, guaranteed, shared, shared_open } = view.connections;
     text += &format!(
@@ -77,7 +77,7 @@ pub(super) fn ready(answer: &Value) -> Text {
          ones are in use\n"
     );
     let MemoryView { budget, held } = view.memory;
-    text += &format!("memory: they hold {} of {}\n", mebibytes(held), mebibytes(budget));
+    text += &format!("memory: they hold {} of {}\n", format_mebibytes(held), format_mebibytes(budget));
     let IdentityView { source, trust_domain, roots_age_seconds } = view.identity;
     text += &format!(
         "identity: {source}, trust domain {}, roots confirmed {roots_age_seconds} s ago\n",
@@ -89,9 +89,9 @@ pub(super) fn ready(answer: &Value) -> Text {
     Ok(text)
 }
 
-pub(super) fn socket(answer: &Value) -> Text {
+pub(super) fn socket(response: &Value) -> Rendered {
     let SocketView { pod_uid, workload, delivery, path, mount, dial, remedy, phase, reason, message } =
-        serde_json::from_value(answer.clone())?;
+        serde_json::from_value(response.clone())?;
     let rows = [
         ("pod", pod_uid),
         ("workload", workload),
@@ -108,7 +108,7 @@ pub(super) fn socket(answer: &Value) -> Text {
 }
 
 /// In the largest unit of which there are two or more.
-fn time_left(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
@@ -117,80 +117,80 @@ fn time_left(seconds: u64) -> String {
     }
 }
 
-fn mebibytes(bytes: usize) -> String {
+fn format_mebibytes(bytes: usize) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
-pub(super) fn explanation(answer: &Value) -> Text {
-    let view: ExplanationView = serde_json::from_value(answer.clone())?;
-    Ok(format!("{}\n{}", verdict(&view.decision), tests(&view)))
+pub(super) fn explanation(response: &Value) -> Rendered {
+    let view: ExplanationView = serde_json::from_value(response.clone())?;
+    Ok(format!("{}\n{}", format_verdict(&view.decision), format_checks(&view)))
 }
 
 /// A pair at each of its ends that the node has.
-pub(super) fn ends(answer: &Value) -> Text {
-    let views: Vec<EndView> = serde_json::from_value(answer.clone())?;
-    let one = |view: &EndView| {
+pub(super) fn call_ends(response: &Value) -> Rendered {
+    let views: Vec<EndView> = serde_json::from_value(response.clone())?;
+    let render_end = |view: &EndView| {
         let EndView { input, explanation } = view;
-        let asked = cell(input.to_string());
-        format!("{}\nasked: {asked}\n{}", verdict(&explanation.decision), tests(explanation))
+        let input_json = cell(input.to_string());
+        format!("{}\nasked: {input_json}\n{}", format_verdict(&explanation.decision), format_checks(explanation))
     };
-    Ok(views.iter().map(one).collect::<Vec<_>>().join("\n"))
+    Ok(views.iter().map(render_end).collect::<Vec<_>>().join("\n"))
 }
 
-pub(super) fn replay(answer: &Value) -> Text {
-    let view: ReplayView = serde_json::from_value(answer.clone())?;
-    let said =
-        |view: Option<&ExplanationView>| view.map_or_else(|| "unknown".to_owned(), |view| verdict(&view.decision));
+pub(super) fn replay(response: &Value) -> Rendered {
+    let view: ReplayView = serde_json::from_value(response.clone())?;
+    let describe =
+        |view: Option<&ExplanationView>| view.map_or_else(|| "unknown".to_owned(), |view| format_verdict(&view.decision));
     let mut text = match &view.then {
-        None => format!("then: {}; now: {}\n", verdict(&view.recorded), said(view.now.as_ref())),
+        None => format!("then: {}; now: {}\n", format_verdict(&view.recorded), describe(view.now.as_ref())),
         Some(then) if then.decision.verdict == view.recorded.verdict => {
-            format!("then: {}; now: {}\n", verdict(&then.decision), said(view.now.as_ref()))
+            format!("then: {}; now: {}\n", format_verdict(&then.decision), describe(view.now.as_ref()))
         }
         // Something else than the policy refused the call then, and may refuse it again.
         Some(then) => {
-            let (came, then, now) = (&view.recorded, verdict(&then.decision), said(view.now.as_ref()));
-            cell(format!("then: {} ({})", came.verdict, came.reason))
+            let (recorded, then, now) = (&view.recorded, format_verdict(&then.decision), describe(view.now.as_ref()));
+            cell(format!("then: {} ({})", recorded.verdict, recorded.reason))
                 + &format!("; the policy alone: then {then}; now {now}\n")
         }
     };
-    let mut add = |line: &str| {
+    let mut push_line = |line: &str| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{}", line.trim_end());
     };
     for note in &view.notes {
-        add(&format!("note: {}", cell(note)));
+        push_line(&format!("note: {}", cell(note)));
     }
-    add(&format!("recorded {}: {}", cell(&view.time), cell(view.input.to_string())));
-    let same = match (&view.then, &view.now) {
+    push_line(&format!("recorded {}: {}", cell(&view.time), cell(view.input.to_string())));
+    let same_revision = match (&view.then, &view.now) {
         (Some(then), Some(now)) => then.decision.revision == now.decision.revision,
         _ => false,
     };
-    for (when, explanation) in [("then", view.then.as_ref()), ("now", view.now.as_ref().filter(|_| !same))] {
+    for (when, explanation) in [("then", view.then.as_ref()), ("now", view.now.as_ref().filter(|_| !same_revision))] {
         if let Some(explanation) = explanation {
-            let when = if same { "then and now" } else { when };
-            add(&format!("\n{when}, revision {}:\n{}", cell(&explanation.decision.revision), tests(explanation)));
+            let when = if same_revision { "then and now" } else { when };
+            push_line(&format!("\n{when}, revision {}:\n{}", cell(&explanation.decision.revision), format_checks(explanation)));
         }
     }
     Ok(text)
 }
 
-fn verdict(decision: &DecisionView) -> String {
-    let why = match (decision.rule.as_str(), decision.reason.as_str()) {
+fn format_verdict(decision: &DecisionView) -> String {
+    let cause = match (decision.rule.as_str(), decision.reason.as_str()) {
         ("", reason) => reason.to_owned(),
         (rule, "rule") => format!("rule {rule}"),
         (rule, reason) => format!("{reason}, rule {rule}"),
     };
     let revision = if decision.revision.is_empty() { "no policy" } else { &decision.revision };
-    cell(format!("{} ({why}) on {revision}", decision.verdict))
+    cell(format!("{} ({cause}) on {revision}", decision.verdict))
 }
 
-fn tests(view: &ExplanationView) -> String {
+fn format_checks(view: &ExplanationView) -> String {
     let candidates: Vec<_> = view.rules.iter().filter(|rule| rule.candidate).map(|rule| rule.rule.as_str()).collect();
     let candidates = if candidates.is_empty() { "none, no rule names this pair".into() } else { candidates.join(", ") };
     let mut text = format!("candidate rules: {}\n", cell(candidates));
     let row = |rule: &RuleView, test: &TestView| {
         let name = if rule.audit { format!("{} (audit)", rule.rule) } else { rule.rule.clone() };
-        [name, test.test.clone(), test.wanted.clone(), test.got.clone(), yes(test.ok)]
+        [name, test.test.clone(), test.wanted.clone(), test.got.clone(), yes_no(test.ok)]
     };
     let rows = view.rules.iter().flat_map(|rule| rule.tests.iter().map(move |test| row(rule, test)));
     text +=
@@ -204,6 +204,6 @@ fn tests(view: &ExplanationView) -> String {
     text
 }
 
-fn yes(ok: bool) -> String {
+fn yes_no(ok: bool) -> String {
     if ok { "yes".to_owned() } else { "NO".to_owned() }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use nova_daemon::config::{Document, Mistake};
+use nova_daemon::config::{Document, InvalidValueError};
 use nova_model::host::{Authority, Host};
 use toml::de::DeValue;
 
@@ -18,14 +18,14 @@ pub struct EgressConfig {
     /// The proxy of calls to hosts outside whose rule names none.
     pub proxy: Option<String>,
     /// What goes past that proxy.
-    pub direct: Vec<Direct>,
+    pub direct: Vec<ProxyBypass>,
     /// `[[proxies]]`
     pub proxies: Vec<ProxyConfig>,
 }
 
 /// Destinations that are reached without the node's proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Direct {
+pub enum ProxyBypass {
     /// This host.
     Host(Host),
     /// Every name that ends so; it begins with a dot.
@@ -34,10 +34,10 @@ pub enum Direct {
     Net(IpNet),
 }
 
-impl Direct {
+impl ProxyBypass {
     /// Whether `host` is one of them.
     #[must_use]
-    pub fn covers(&self, host: &Host) -> bool {
+    pub fn matches(&self, host: &Host) -> bool {
         match self {
             Self::Host(name) => name == host,
             Self::Suffix(suffix) => host.address().is_none() && host.as_str().ends_with(suffix.as_str()),
@@ -70,78 +70,78 @@ pub struct ProxyUrl {
     pub port: u16,
 }
 
-pub(super) fn egress(document: &Document<'_>) -> EgressConfig {
-    let proxies = proxies(document);
+pub(super) fn parse_egress(document: &Document<'_>) -> EgressConfig {
+    let proxies = parse_proxies(document);
     let mut section = document.optional_section("egress");
     let tls12 = section.optional("tls12", value::flag).unwrap_or(true);
-    let proxy = section.optional("proxy", value::name);
+    let proxy = section.optional("proxy", value::dns_name);
     if let Some(name) = proxy.as_ref().filter(|name| proxies.iter().all(|proxy| proxy.name != **name)) {
-        section.refuse("proxy", format!("no [[proxies]] has the name {name:?}"), "add it, or correct the name");
+        section.reject("proxy", format!("no [[proxies]] has the name {name:?}"), "add it, or correct the name");
     }
     let direct = if section.has("proxy") {
-        section.list("direct", direct)
+        section.list("direct", parse_bypass)
     } else {
-        section.only_with(&["direct"], "proxy");
+        section.reject_without(&["direct"], "proxy");
         Vec::new()
     };
     section.finish();
     EgressConfig { tls12, proxy, direct, proxies }
 }
 
-fn proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
+fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
     let mut names = BTreeSet::new();
-    let mut all = Vec::new();
+    let mut proxies = Vec::new();
     for mut section in document.tables("proxies") {
-        let name = section.required("name", value::name, "write the name that rules use in `via`");
-        let url = section.required("url", url, "write http://host:port or https://host:port");
+        let name = section.required("name", value::dns_name, "write the name that rules use in `via`");
+        let url = section.required("url", parse_proxy_url, "write http://host:port or https://host:port");
         let ca = section.optional_file("ca");
         let credential = section.optional_file("credential");
         if ca.is_some() && url.as_ref().is_some_and(|url| !url.tls) {
-            section.refuse("ca", "has no meaning without https://", "remove it, or write an https:// address");
+            section.reject("ca", "has no meaning without https://", "remove it, or write an https:// address");
         }
         if let Some(name) = name.as_ref().filter(|name| !names.insert((*name).clone())) {
-            section.refuse("name", format!("{name:?} is there twice"), "rename one");
+            section.reject("name", format!("{name:?} is there twice"), "rename one");
         }
         section.finish();
         if let (Some(name), Some(url)) = (name, url) {
-            all.push(ProxyConfig { name, url, ca, credential });
+            proxies.push(ProxyConfig { name, url, ca, credential });
         }
     }
-    all
+    proxies
 }
 
-fn url(value: &DeValue<'_>) -> Result<ProxyUrl, Mistake> {
+fn parse_proxy_url(value: &DeValue<'_>) -> Result<ProxyUrl, InvalidValueError> {
     let remedy = "write http://host:port or https://host:port, and user and password into the file of `credential`";
-    let text = value::plain_text(value)?;
+    let text = value::owned_text(value)?;
     let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
         (Some(rest), _) => (true, rest),
         (None, Some(rest)) => (false, rest),
         // The message leaves the text out, since it may hold a password.
-        (None, None) => return Err(Mistake::new("is neither http:// nor https://", remedy)),
+        (None, None) => return Err(InvalidValueError::new("is neither http:// nor https://", remedy)),
     };
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if rest.contains('@') {
-        return Err(Mistake::new("holds a user: no password belongs into this file", remedy));
+        return Err(InvalidValueError::new("holds a user: no password belongs into this file", remedy));
     }
     let authority = Authority::parse(rest).ok();
-    let named = authority.and_then(|authority| Some((authority.host().clone(), authority.port()?)));
+    let host_and_port = authority.and_then(|authority| Some((authority.host().clone(), authority.port()?)));
     let (host, port) =
-        named.ok_or_else(|| Mistake::new(format!("{text:?} does not name a host and a port"), remedy))?;
+        host_and_port.ok_or_else(|| InvalidValueError::new(format!("{text:?} does not name a host and a port"), remedy))?;
     Ok(ProxyUrl { tls, host, port })
 }
 
-fn direct(value: &DeValue<'_>) -> Result<Direct, Mistake> {
-    let text = value::plain_text(value)?;
+fn parse_bypass(value: &DeValue<'_>) -> Result<ProxyBypass, InvalidValueError> {
+    let text = value::owned_text(value)?;
     if text.contains('/') {
-        return value::subnet(value).map(Direct::Net);
+        return value::subnet(value).map(ProxyBypass::Net);
     }
     let parse = |name: &str| Host::parse(name).ok();
     let parsed = match text.strip_prefix("*.") {
         Some(suffix) => {
-            parse(suffix).filter(|host| host.address().is_none()).map(|host| Direct::Suffix(format!(".{host}")))
+            parse(suffix).filter(|host| host.address().is_none()).map(|host| ProxyBypass::Suffix(format!(".{host}")))
         }
-        None => parse(&text).map(Direct::Host),
+        None => parse(&text).map(ProxyBypass::Host),
     };
     let remedy = "write \"host.example\", \"*.example\" or \"10.0.0.0/8\"";
-    parsed.ok_or_else(|| Mistake::new(format!("{text:?} is no host and no network"), remedy))
+    parsed.ok_or_else(|| InvalidValueError::new(format!("{text:?} is no host and no network"), remedy))
 }

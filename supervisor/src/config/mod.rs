@@ -24,8 +24,8 @@ use nova_proto::ids::WorkloadId;
 use crate::identity::IdentityConfig;
 
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
-pub use egress::{Direct, EgressConfig, ProxyConfig, ProxyUrl};
-pub use url::{BundleUrl, Reach};
+pub use egress::{ProxyBypass, EgressConfig, ProxyConfig, ProxyUrl};
+pub use url::{ServiceUrl, ServiceTransport};
 
 /// Whether the node may use what is only for development.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,7 +166,7 @@ pub enum BundleSource {
 #[derive(Debug, Clone)]
 pub struct HttpSource {
     /// Where.
-    pub url: BundleUrl,
+    pub url: ServiceUrl,
     /// The CA that must vouch for it, PEM; default: the system's.
     pub ca: Option<PathBuf>,
     /// How long the server may hold a question back.
@@ -246,7 +246,7 @@ pub enum KeySource {
     /// A server, asked.
     Url {
         /// Where.
-        url: BundleUrl,
+        url: ServiceUrl,
         /// The CA that must vouch for it, PEM; default: the system's.
         ca: Option<PathBuf>,
     },

@@ -10,7 +10,7 @@ use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 
 use super::{
-    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig, Reach,
+    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig, ServiceTransport,
     ResolverConfig, RouteConfig, TrustConfig, credentials, egress, interception, sockets, tables, value,
 };
 use crate::identity::IdentityConfig;
@@ -38,53 +38,53 @@ const SECTIONS: [&str; 19] = [
 ];
 
 /// How long a bundle server may hold a question back.
-const POLL_WAIT: Duration = Duration::from_secs(30);
+const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
 /// Longer than most proxies on the way let a connection be silent.
 const MAX_POLL_WAIT: Duration = Duration::from_mins(5);
 /// Denials of one endpoint that are written in a second: with a kilobyte each, a flood fills less than a gigabyte an hour.
-const DENIALS: u32 = 200;
+const DEFAULT_DENIALS_PER_SECOND: u32 = 200;
 /// More than this is no limit.
-const MAX_DENIALS: u32 = 1_000_000;
+const MAX_DENIALS_PER_SECOND: u32 = 1_000_000;
 /// From one line of an endpoint in two seconds to more than any disk takes.
-const BYTES_PER_HOUR: std::ops::RangeInclusive<u64> = 1_000_000..=1_000_000_000_000_000;
+const BYTES_PER_HOUR_RANGE: std::ops::RangeInclusive<u64> = 1_000_000..=1_000_000_000_000_000;
 /// More threads than this is a typing error, not a machine.
 const MAX_WORKERS: u64 = 1024;
 
 /// `[node]` as far as other sections depend on it.
 #[derive(Clone, Copy)]
-struct Setting {
+struct NodeContext {
     dev: bool,
     slot: u8,
 }
 
 pub(super) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
     let document = Document::new(text, file);
-    let config = config(&document);
+    let config = parse_sections(&document);
     document.finish()?;
     // Cannot happen: for a value that is missing, `finish` has returned a mistake.
     config.ok_or_else(Report::default)
 }
 
-fn config(document: &Document<'_>) -> Option<Config> {
-    document.only_sections(&SECTIONS);
-    let (node, run_dir, setting) = node(document);
-    let endpoints = endpoints(document);
-    let policy = policy(document);
-    let (identity, trust) = identity(document, setting);
-    let guests = guests(document, setting);
-    let sockets = sockets::sockets(document);
-    let routes = routes(document);
-    let resolver = resolver(document);
-    let audit = audit(document);
+fn parse_sections(document: &Document<'_>) -> Option<Config> {
+    document.deny_unknown_sections(&SECTIONS);
+    let (node, run_dir, context) = parse_node(document);
+    let endpoints = parse_endpoints(document);
+    let policy = parse_policy(document);
+    let (identity, trust) = parse_identity(document, context);
+    let guests = parse_guests(document, context);
+    let sockets = sockets::parse_sockets(document);
+    let routes = parse_routes(document);
+    let resolver = parse_resolver(document);
+    let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
-    let sandbox = sandbox(document, setting.dev);
-    let lab_destinations = lab(document, setting);
-    let certificates = tables::certificates(document);
-    let tokens = tables::tokens(document, setting.dev);
-    let credentials = credentials::credentials(document, setting.dev);
-    let egress = egress::egress(document);
-    let interception = interception::interception(document, setting.dev);
-    let identity_headers = identity_headers(document);
+    let sandbox = sandbox(document, context.dev);
+    let lab_destinations = parse_lab(document, context);
+    let certificates = tables::parse_certificates(document);
+    let tokens = tables::parse_tokens(document, context.dev);
+    let credentials = credentials::parse_credentials(document, context.dev);
+    let egress = egress::parse_egress(document);
+    let interception = interception::parse_interception(document, context.dev);
+    let identity_headers = parse_identity_headers(document);
     let (node, guests) = (node?, guests?);
     Some(Config {
         run_dir: run_dir.unwrap_or_else(|| default_run_dir(&node, &guests)),
@@ -116,27 +116,27 @@ fn default_run_dir(node: &NodeConfig, guests: &GuestConfig) -> PathBuf {
     guests.root.join(format!(".supervisor{suffix}"))
 }
 
-fn identity_headers(document: &Document<'_>) -> Vec<String> {
+fn parse_identity_headers(document: &Document<'_>) -> Vec<String> {
     let mut section = document.optional_section("headers");
     let names = section.list("identity", value::header_pattern);
     section.finish();
     names
 }
 
-fn node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, Setting) {
+fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, NodeContext) {
     let mut section = document.section("node");
-    let id = section.required("id", value::name, "write the name that this node's bundles are signed for");
+    let id = section.required("id", value::dns_name, "write the name that this node's bundles are signed for");
     let mode = section.optional("mode", value::mode);
     let slot = section.optional("slot", value::number(0..=1)).map_or(0, |slot| u8::from(slot == 1));
-    let instance = section.optional("instance", value::name);
+    let instance = section.optional("instance", value::dns_name);
     let dedicated = section.optional("dedicated", value::workload);
     let workers = section.optional("workers", value::number(1..=MAX_WORKERS)).and_then(|n| usize::try_from(n).ok());
     let run_as = run_as(&mut section);
     let run_dir = section.optional_file("run_dir");
     section.finish();
     // An unreadable mode is one mistake. It counts as dev, so that what dev allows is not reported on top.
-    let unreadable = mode.is_none() && document.section_has("node", "mode");
-    let setting = Setting { dev: unreadable || mode == Some(Mode::Dev), slot };
+    let is_mode_invalid = mode.is_none() && document.section_has("node", "mode");
+    let context = NodeContext { dev: is_mode_invalid || mode == Some(Mode::Dev), slot };
     let config = id.map(|id| NodeConfig {
         id,
         mode: mode.unwrap_or(Mode::Production),
@@ -146,16 +146,16 @@ fn node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, Settin
         workers: workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, Into::into)),
         run_as,
     });
-    (config, run_dir, setting)
+    (config, run_dir, context)
 }
 
-fn endpoints(document: &Document<'_>) -> Option<EndpointSource> {
+fn parse_endpoints(document: &Document<'_>) -> Option<EndpointSource> {
     let mut section = document.section("endpoints");
-    let control = section.optional_file("control").and_then(|path| section.fits_socket("control", path));
+    let control = section.optional_file("control").and_then(|path| section.check_socket_path("control", path));
     let file = section.optional_file("file");
     match (section.has("control"), section.has("file")) {
-        (true, true) => section.refuse("file", "stands beside control", "keep exactly one of control and file"),
-        (false, false) if section.is_there() => section.refuse(
+        (true, true) => section.reject("file", "stands beside control", "keep exactly one of control and file"),
+        (false, false) if section.is_present() => section.reject(
             "",
             "says nowhere where endpoints come from",
             "add control = \"<novalet's socket>\" or file = \"endpoints.yaml\"",
@@ -165,7 +165,7 @@ fn endpoints(document: &Document<'_>) -> Option<EndpointSource> {
     let novalet_uid = if section.has("control") {
         section.optional("novalet_uid", value::id(0..=u32::MAX - 1))
     } else {
-        section.only_with(&["novalet_uid"], "control");
+        section.reject_without(&["novalet_uid"], "control");
         None
     };
     section.finish();
@@ -173,11 +173,11 @@ fn endpoints(document: &Document<'_>) -> Option<EndpointSource> {
     control.or(file.map(|path| EndpointSource::File { path }))
 }
 
-fn policy(document: &Document<'_>) -> Option<PolicyConfig> {
+fn parse_policy(document: &Document<'_>) -> Option<PolicyConfig> {
     let mut section = document.section("policy");
-    let source = bundle_source(&mut section);
+    let source = parse_bundle_source(&mut section);
     let keys = section.file("keys", "write the path of the verifier keys, a JSON object {kid: [alg, PEM]}");
-    let key_id = section.optional("key_id", value::plain_text);
+    let key_id = section.optional("key_id", value::owned_text);
     let store = section.file("store", "write the path of a folder for the last good bundles");
     let stale_grace = section.optional("stale_grace", value::duration).unwrap_or(Duration::from_hours(24));
     let min_serial = section.optional("min_serial", value::number(0..=u64::MAX)).unwrap_or(0);
@@ -185,76 +185,76 @@ fn policy(document: &Document<'_>) -> Option<PolicyConfig> {
     Some(PolicyConfig { source: source?, keys: keys?, key_id, store: store?, stale_grace, min_serial })
 }
 
-fn bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
+fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
     if !section.has("url") {
-        section.only_with(&["ca", "poll_wait"], "url");
+        section.reject_without(&["ca", "poll_wait"], "url");
         section.ignore(&["url"]);
         let remedy = "write the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
         return section.file("bundle", remedy).map(BundleSource::File);
     }
     if section.has("bundle") {
-        section.refuse("bundle", "stands beside url", "keep exactly one of bundle and url");
+        section.reject("bundle", "stands beside url", "keep exactly one of bundle and url");
         section.ignore(&["bundle"]);
     }
-    let url = section.optional("url", value::bundle_url);
+    let url = section.optional("url", value::resource_url);
     let ca = section.optional_file("ca");
-    let poll_wait = section.optional("poll_wait", value::duration).unwrap_or(POLL_WAIT);
+    let poll_wait = section.optional("poll_wait", value::duration).unwrap_or(DEFAULT_POLL_WAIT);
     if poll_wait > MAX_POLL_WAIT {
-        section.refuse("poll_wait", "is longer than 5 minutes", "write \"30s\", or at most \"5m\"");
+        section.reject("poll_wait", "is longer than 5 minutes", "write \"30s\", or at most \"5m\"");
     }
-    let tls = url.as_ref().is_none_or(|url| matches!(url.reach, Reach::Tls { .. }));
+    let tls = url.as_ref().is_none_or(|url| matches!(url.transport, ServiceTransport::Tls { .. }));
     if section.has("ca") && !tls {
-        section.refuse("ca", "has no meaning without https://", "remove it, or write an https:// address into url");
+        section.reject("ca", "has no meaning without https://", "remove it, or write an https:// address into url");
     }
     url.map(|url| BundleSource::Http(HttpSource { url, ca, poll_wait }))
 }
 
-fn identity(document: &Document<'_>, setting: Setting) -> (Option<IdentityConfig>, TrustConfig) {
+fn parse_identity(document: &Document<'_>, context: NodeContext) -> (Option<IdentityConfig>, TrustConfig) {
     let mut section = document.section("identity");
-    let identity = IdentityConfig::read(&mut section, setting.dev);
-    let own = identity.as_ref().map_or(DEV_TRUST_DOMAIN, IdentityConfig::trust_domain);
-    let brings_federated = identity.as_ref().is_none_or(IdentityConfig::brings_federated);
-    let trust = tables::trust(&mut section, own, brings_federated);
+    let identity = IdentityConfig::read(&mut section, context.dev);
+    let trust_domain = identity.as_ref().map_or(DEV_TRUST_DOMAIN, IdentityConfig::trust_domain);
+    let provides_federated = identity.as_ref().is_none_or(IdentityConfig::provides_federated_bundles);
+    let trust = tables::parse_trust(&mut section, trust_domain, provides_federated);
     section.finish();
     (identity, trust)
 }
 
-fn guests(document: &Document<'_>, setting: Setting) -> Option<GuestConfig> {
+fn parse_guests(document: &Document<'_>, context: NodeContext) -> Option<GuestConfig> {
     let mut section = document.section("guests");
     let root = section.file("root", "write the folder that holds one folder of sockets per pod");
     let vsock = section.optional("vsock", value::flag).unwrap_or(false);
     let ports = || value::id(MIN_GUEST_PORT..=u32::MAX - 1);
-    let host_port = section.optional("host_port", ports()).unwrap_or(HOST_PORT + u32::from(setting.slot));
+    let host_port = section.optional("host_port", ports()).unwrap_or(HOST_PORT + u32::from(context.slot));
     let guest_port = section.optional("guest_port", ports()).unwrap_or(GUEST_PORT);
     section.finish();
     Some(GuestConfig { root: root?, vsock, host_port, guest_port })
 }
 
-fn routes(document: &Document<'_>) -> Option<RouteConfig> {
+fn parse_routes(document: &Document<'_>) -> Option<RouteConfig> {
     let mut section = document.optional_section("routes");
-    let modes = value::word(&["external", "managed", "none"]);
+    let modes = value::one_of(&["external", "managed", "none"]);
     let mode = section.optional("mode", modes);
     let routes = if mode == Some("managed") {
         let subnets = section.required("subnet", value::subnets, "write the node's delegated subnet");
         if subnets.as_ref().is_some_and(|subnets| subnets.iter().any(|subnet| subnet.network().is_loopback())) {
             let remedy = "write the node's delegated subnet, or mode = \"none\" for addresses that are local already";
-            section.refuse("subnet", "is the machine's own loopback network", remedy);
+            section.reject("subnet", "is the machine's own loopback network", remedy);
         }
         subnets.map(|subnets| RouteConfig::Managed { subnets })
     } else if mode.is_none() && section.has("mode") {
         section.ignore(&["subnet"]);
         None
     } else {
-        section.only_with(&["subnet"], "mode = \"managed\"");
+        section.reject_without(&["subnet"], "mode = \"managed\"");
         Some(if mode == Some("none") { RouteConfig::None } else { RouteConfig::External })
     };
     section.finish();
     routes
 }
 
-fn resolver(document: &Document<'_>) -> ResolverConfig {
+fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let mut section = document.optional_section("resolver");
-    let servers = section.list("servers", value::server);
+    let servers = section.list("servers", value::dns_server);
     let bind = section.optional("bind", value::ip);
     let mut hosts = section.table_of_lists("hosts", value::ip);
     for (name, addresses) in &mut hosts {
@@ -262,9 +262,9 @@ fn resolver(document: &Document<'_>) -> ResolverConfig {
             && name.len() <= 253
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
         if !name_is_host {
-            section.refuse("hosts", format!("{name:?} is not a host name"), "write names such as \"api.example.com\"");
+            section.reject("hosts", format!("{name:?} is not a host name"), "write names such as \"api.example.com\"");
         } else if addresses.is_empty() {
-            section.refuse("hosts", format!("{name} has no address"), "give it an IP address or a list of them");
+            section.reject("hosts", format!("{name} has no address"), "give it an IP address or a list of them");
         }
         *name = name.trim_end_matches('.').to_ascii_lowercase();
     }
@@ -274,24 +274,24 @@ fn resolver(document: &Document<'_>) -> ResolverConfig {
     ResolverConfig { servers, bind, hosts, timeout, nat64 }
 }
 
-fn audit(document: &Document<'_>) -> Option<AuditConfig> {
+fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
     let mut section = document.section("audit");
     let file = audit_file(&mut section);
     let required = section.optional("required", value::flag).unwrap_or(true);
     let opa_file = section.optional_file("opa_file");
     if opa_file.is_some() && opa_file == file {
-        section.refuse("opa_file", "is the audit log itself", "give it a file of its own, such as \"opa.jsonl\"");
+        section.reject("opa_file", "is the audit log itself", "give it a file of its own, such as \"opa.jsonl\"");
     }
-    let denials = section.optional("denials_per_second", value::id(1..=MAX_DENIALS)).unwrap_or(DENIALS);
-    let bytes_per_hour = section.optional("bytes_per_hour", value::number(BYTES_PER_HOUR));
+    let denials_per_second = section.optional("denials_per_second", value::id(1..=MAX_DENIALS_PER_SECOND)).unwrap_or(DEFAULT_DENIALS_PER_SECOND);
+    let bytes_per_hour = section.optional("bytes_per_hour", value::number(BYTES_PER_HOUR_RANGE));
     section.finish();
-    Some(AuditConfig { file: file?, required, opa_file, denials_per_second: denials, bytes_per_hour })
+    Some(AuditConfig { file: file?, required, opa_file, denials_per_second: denials_per_second, bytes_per_hour })
 }
 
-fn lab(document: &Document<'_>, setting: Setting) -> Vec<IpNet> {
+fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {
     let mut section = document.optional_section("lab");
-    if section.is_there() && !setting.dev {
-        section.refuse(
+    if section.is_present() && !context.dev {
+        section.reject(
             "",
             "lab exceptions open guarded addresses and are refused in production",
             "remove the section, or set mode = \"dev\" in [node]",

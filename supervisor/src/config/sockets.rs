@@ -7,17 +7,17 @@ use nova_proto::uds::ROOT;
 
 use super::{SocketConfig, value};
 
-pub(super) fn sockets(document: &Document<'_>) -> Option<SocketConfig> {
+pub(super) fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {
     let mut section = document.optional_section("sockets");
     let root = section.optional_file("root").unwrap_or_else(|| PathBuf::from(ROOT));
-    let broker = section.optional_file("broker").and_then(|path| section.fits_socket("broker", path));
+    let broker = section.optional_file("broker").and_then(|path| section.check_socket_path("broker", path));
     let any_file_system = section.optional("any_file_system", value::flag).unwrap_or(false);
     if any_file_system && section.has("broker") {
-        section.refuse("any_file_system", "counts for nothing beside broker, which looks itself", "remove it");
+        section.reject("any_file_system", "counts for nothing beside broker, which looks itself", "remove it");
     }
-    let is_there = section.is_there();
+    let is_present = section.is_present();
     section.finish();
-    is_there.then_some(SocketConfig { root, broker, any_file_system })
+    is_present.then_some(SocketConfig { root, broker, any_file_system })
 }
 
 #[cfg(test)]
@@ -28,12 +28,12 @@ mod tests {
 
     fn read(text: &str) -> Result<Option<SocketConfig>, String> {
         let document = Document::new(text, Path::new("/etc/nova/supervisor.toml"));
-        let sockets = sockets(&document);
+        let sockets = parse_sockets(&document);
         document.finish().map(|()| sockets).map_err(|report| report.to_string())
     }
 
     #[test]
-    fn without_a_section_no_socket_is_reached_and_an_empty_one_means_the_carriers_folders() {
+    fn parses_sockets_section() {
         assert_eq!(read(""), Ok(None));
         let default = SocketConfig { root: ROOT.into(), broker: None, any_file_system: false };
         assert_eq!(read("[sockets]\n"), Ok(Some(default)));

@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 /// Longest URL; servers stop at about the same.
-const MAX_URL: usize = 2048;
+const MAX_URL_LEN: usize = 2048;
 /// Longest path that fits `sun_path` with its final zero.
-const MAX_SOCKET_PATH: usize = 107;
+const MAX_SOCKET_PATH_LEN: usize = 107;
 
 /// A bundle server, and what is asked of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BundleUrl {
+pub struct ServiceUrl {
     /// How it is reached.
-    pub reach: Reach,
+    pub transport: ServiceTransport,
     /// Value of the Host field.
     pub authority: String,
     /// Path and query.
@@ -20,7 +20,7 @@ pub struct BundleUrl {
 
 /// How a bundle server is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reach {
+pub enum ServiceTransport {
     /// A Unix socket, plaintext.
     Unix(PathBuf),
     /// Plaintext, on loopback only.
@@ -40,13 +40,13 @@ pub enum Reach {
 }
 
 /// Reads a URL, or says what is wrong with it.
-pub(super) fn parse(text: &str) -> Result<BundleUrl, &'static str> {
+pub(super) fn parse(text: &str) -> Result<ServiceUrl, &'static str> {
     let visible = |byte: u8| (0x21..0x7f).contains(&byte);
-    if text.len() > MAX_URL || !text.bytes().all(visible) || text.contains('#') {
+    if text.len() > MAX_URL_LEN || !text.bytes().all(visible) || text.contains('#') {
         return Err("is not a URL of at most 2048 visible ASCII characters without a fragment");
     }
     if let Some(rest) = text.strip_prefix("unix://") {
-        return unix(rest);
+        return parse_unix(rest);
     }
     let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
         (Some(rest), _) => (true, rest),
@@ -54,7 +54,7 @@ pub(super) fn parse(text: &str) -> Result<BundleUrl, &'static str> {
         (None, None) => return Err("is neither https:// nor http:// nor unix://"),
     };
     let (authority, path) = match rest.find('/') {
-        Some(at) => rest.split_at(at),
+        Some(index) => rest.split_at(index),
         None => return Err("has no path"),
     };
     if authority.contains('@') {
@@ -63,28 +63,28 @@ pub(super) fn parse(text: &str) -> Result<BundleUrl, &'static str> {
     let parsed = nova_model::host::Authority::parse(authority).map_err(|_| "has no host")?;
     let host = parsed.host().as_str().to_owned();
     let port = parsed.port_or(if tls { 443 } else { 80 });
-    let reach = if tls { Reach::Tls { host, port } } else { Reach::Plain { host, port } };
-    match &reach {
-        Reach::Plain { host, .. } if !is_loopback(host) => Err("is plaintext to another machine"),
-        _ => Ok(BundleUrl { reach, authority: authority.to_owned(), path: path.to_owned() }),
+    let transport = if tls { ServiceTransport::Tls { host, port } } else { ServiceTransport::Plain { host, port } };
+    match &transport {
+        ServiceTransport::Plain { host, .. } if !is_loopback(host) => Err("is plaintext to another machine"),
+        _ => Ok(ServiceUrl { transport, authority: authority.to_owned(), path: path.to_owned() }),
     }
 }
 
 /// Reads the address of a server alone: what it is asked for is added later.
-pub(super) fn parse_server(text: &str) -> Result<BundleUrl, &'static str> {
-    let end = if text.starts_with("unix://") { ":/" } else { "/" };
-    let url = parse(&format!("{}{end}", text.trim_end_matches('/')))?;
+pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, &'static str> {
+    let root_path = if text.starts_with("unix://") { ":/" } else { "/" };
+    let url = parse(&format!("{}{root_path}", text.trim_end_matches('/')))?;
     if url.path == "/" { Ok(url) } else { Err("has a path") }
 }
 
-fn unix(rest: &str) -> Result<BundleUrl, &'static str> {
+fn parse_unix(rest: &str) -> Result<ServiceUrl, &'static str> {
     let (socket, path) =
         rest.split_once(":/").ok_or("does not say what to ask for: unix:///run/x.sock:/bundles/node-1")?;
-    if !socket.starts_with('/') || socket.len() > MAX_SOCKET_PATH {
+    if !socket.starts_with('/') || socket.len() > MAX_SOCKET_PATH_LEN {
         return Err("has no absolute socket path of at most 107 bytes");
     }
-    let reach = Reach::Unix(PathBuf::from(socket));
-    Ok(BundleUrl { reach, authority: "localhost".to_owned(), path: format!("/{path}") })
+    let transport = ServiceTransport::Unix(PathBuf::from(socket));
+    Ok(ServiceUrl { transport, authority: "localhost".to_owned(), path: format!("/{path}") })
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plaintext_to_other_machines_and_half_urls_are_refused() {
+    fn rejects_remote_plaintext_and_malformed_urls() {
         for bad in [
             "",
             "bundle.tar.gz",
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_a_server_has_no_path() {
+    fn rejects_path_in_server_url() {
         for (text, authority) in [
             ("https://vault.example:8200", "vault.example:8200"),
             ("https://vault.example/", "vault.example"),
@@ -131,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn the_three_kinds_are_told_apart() {
+    fn parses_each_scheme() {
         let https = parse("https://bundles.example:8443/v1/node-1?a=b").expect("a URL");
-        assert_eq!(https.reach, Reach::Tls { host: "bundles.example".to_owned(), port: 8443 });
+        assert_eq!(https.transport, ServiceTransport::Tls { host: "bundles.example".to_owned(), port: 8443 });
         assert_eq!((https.authority.as_str(), https.path.as_str()), ("bundles.example:8443", "/v1/node-1?a=b"));
         let http = parse("http://127.0.0.1:8181/b").expect("a URL");
-        assert_eq!(http.reach, Reach::Plain { host: "127.0.0.1".to_owned(), port: 8181 });
+        assert_eq!(http.transport, ServiceTransport::Plain { host: "127.0.0.1".to_owned(), port: 8181 });
         let unix = parse("unix:///run/nova/bundles.sock:/v1/node-1").expect("a URL");
-        assert_eq!(unix.reach, Reach::Unix("/run/nova/bundles.sock".into()));
+        assert_eq!(unix.transport, ServiceTransport::Unix("/run/nova/bundles.sock".into()));
         assert_eq!(unix.path, "/v1/node-1");
     }
 }

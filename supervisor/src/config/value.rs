@@ -10,56 +10,56 @@ use super::Mode;
 use crate::identity;
 
 /// The name of a header, or its begin and a `*`.
-pub(super) fn header_pattern(value: &DeValue<'_>) -> Parsed<String> {
+pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     let name = text.strip_suffix('*').unwrap_or(text);
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    if (3..=64).contains(&name.len()) && name.bytes().all(plain) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    if (3..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(text.to_ascii_lowercase());
     }
-    Err(Mistake::new(
+    Err(InvalidValueError::new(
         format!("{text:?} is not the name of a header"),
         "write \"x-corp-user\", or \"x-corp-*\" for all that begin so: 3 to 64 of letters, digits and '-'",
     ))
 }
 
 /// The id of a workload.
-pub(super) fn workload(value: &DeValue<'_>) -> Parsed<WorkloadId> {
+pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
     let remedy = "write the workload_id of the endpoints that this instance is for";
-    nova_model::workload_id(text(value)?).map_err(|problem| Mistake::new(problem, remedy))
+    nova_model::parse_workload_id(text(value)?).map_err(|message| InvalidValueError::new(message, remedy))
 }
 
 /// An algorithm with a public key. With a shared key, whoever can check tokens can make them.
-pub(super) fn algorithm(value: &DeValue<'_>) -> Parsed<jsonwebtoken::Algorithm> {
+pub(super) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algorithm> {
     use jsonwebtoken::{Algorithm, AlgorithmFamily};
     let remedy = "write some of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
     let text = text(value)?;
-    let known: Option<Algorithm> = text.parse().ok();
-    let public = known.filter(|algorithm| algorithm.family() != AlgorithmFamily::Hmac);
-    public.ok_or_else(|| Mistake::new(format!("{text:?} is no algorithm with a public key"), remedy))
+    let parsed: Option<Algorithm> = text.parse().ok();
+    let asymmetric = parsed.filter(|algorithm| algorithm.family() != AlgorithmFamily::Hmac);
+    asymmetric.ok_or_else(|| InvalidValueError::new(format!("{text:?} is no algorithm with a public key"), remedy))
 }
 
 /// Another trust domain: an inline table.
-pub(super) fn federated(value: &DeValue<'_>) -> Parsed<super::FederatedConfig> {
+pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConfig> {
     let remedy = "write {trust_domain = \"partner.example\", bundle = \"partner.pem\", name = \"partner\"}";
-    let table = value.as_table().ok_or_else(|| Mistake::new("is not a table", remedy))?;
-    let known = ["trust_domain", "bundle", "name"];
-    if let Some((key, _)) = table.iter().find(|(key, _)| !known.contains(&key.get_ref().as_ref())) {
-        return Err(Mistake::new(format!("has no key {:?}", key.get_ref()), remedy));
+    let table = value.as_table().ok_or_else(|| InvalidValueError::new("is not a table", remedy))?;
+    let known_keys = ["trust_domain", "bundle", "name"];
+    if let Some((key, _)) = table.iter().find(|(key, _)| !known_keys.contains(&key.get_ref().as_ref())) {
+        return Err(InvalidValueError::new(format!("has no key {:?}", key.get_ref()), remedy));
     }
-    let need = |key: &str| {
+    let require = |key: &str| {
         let found = table.get(key).map(toml::Spanned::get_ref);
-        found.ok_or_else(|| Mistake::new(format!("says no {key}"), remedy))
+        found.ok_or_else(|| InvalidValueError::new(format!("says no {key}"), remedy))
     };
-    let trust_domain = identity::trust_domain(need("trust_domain")?)?;
+    let trust_domain = identity::parse_trust_domain(require("trust_domain")?)?;
     let bundle = table.get("bundle").map(|value| path(value.get_ref())).transpose()?;
     let name = match table.get("name") {
         Some(value) => text(value.get_ref())?.to_owned(),
-        None => identity::Federated::usual_name(&trust_domain),
+        None => identity::FederatedBundle::default_name(&trust_domain),
     };
-    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    if !(1..=63).contains(&name.len()) || !name.bytes().all(fits) || ["spiffe", "nova"].contains(&name.as_str()) {
-        return Err(Mistake::new(
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if !(1..=63).contains(&name.len()) || !name.bytes().all(is_allowed) || ["spiffe", "nova"].contains(&name.as_str()) {
+        return Err(InvalidValueError::new(
             format!("{name:?} is not the name of an external CA"),
             "use 1 to 63 of a-z, 0-9 and '-'",
         ));
@@ -68,41 +68,41 @@ pub(super) fn federated(value: &DeValue<'_>) -> Parsed<super::FederatedConfig> {
 }
 
 /// The address of a bundle server.
-pub(super) fn bundle_url(value: &DeValue<'_>) -> Parsed<super::url::BundleUrl> {
+pub(super) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "write https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
     let text = text(value)?;
-    super::url::parse(text).map_err(|problem| Mistake::new(about(text, problem), remedy))
+    super::url::parse(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
 }
 
 /// The address of a server, without what is asked of it.
-pub(super) fn server_url(value: &DeValue<'_>) -> Parsed<super::url::BundleUrl> {
+pub(super) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "write https://host:port or unix:///run/x.sock, without a path behind it";
     let text = text(value)?;
-    super::url::parse_server(text).map_err(|problem| Mistake::new(about(text, problem), remedy))
+    super::url::parse_server(text).map_err(|message| InvalidValueError::new(format_url_error(text, message), remedy))
 }
 
 /// What is wrong with a URL. One with a user may hold a password, which no message repeats.
-fn about(url: &str, problem: &str) -> String {
-    if url.contains('@') { format!("the URL {problem}") } else { format!("{url:?} {problem}") }
+fn format_url_error(url: &str, message: &str) -> String {
+    if url.contains('@') { format!("the URL {message}") } else { format!("{url:?} {message}") }
 }
 
-pub(super) fn mode(value: &DeValue<'_>) -> Parsed<Mode> {
+pub(super) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
     match text(value)? {
         "dev" => Ok(Mode::Dev),
         "production" => Ok(Mode::Production),
-        other => Err(Mistake::new(format!("{other:?} is not a mode"), "write \"production\" or \"dev\"")),
+        other => Err(InvalidValueError::new(format!("{other:?} is not a mode"), "write \"production\" or \"dev\"")),
     }
 }
 
 /// One network, or one of each family.
-pub(super) fn subnets(value: &DeValue<'_>) -> Parsed<Vec<IpNet>> {
+pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
     let nets = match value.as_array() {
-        Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<Parsed<Vec<_>>>()?,
+        Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<ParseResult<Vec<_>>>()?,
         None => vec![subnet(value)?],
     };
     match nets.as_slice() {
         [_] | [IpNet::V4(_), IpNet::V6(_)] | [IpNet::V6(_), IpNet::V4(_)] => Ok(nets),
-        _ => Err(Mistake::new(
+        _ => Err(InvalidValueError::new(
             "must be one network, or one of each family",
             "write \"10.64.3.0/24\" or [\"10.64.3.0/24\", \"fd00:64::/64\"]",
         )),
@@ -110,11 +110,11 @@ pub(super) fn subnets(value: &DeValue<'_>) -> Parsed<Vec<IpNet>> {
 }
 
 /// A NAT64 prefix whose last 32 bits are the IPv4 address.
-pub(super) fn nat64(value: &DeValue<'_>) -> Parsed<Ipv6Net> {
+pub(super) fn nat64(value: &DeValue<'_>) -> ParseResult<Ipv6Net> {
     match subnet(value)? {
         IpNet::V6(prefix) if prefix.prefix_len() == 96 => Ok(prefix),
         other => {
-            Err(Mistake::new(format!("{other} is no IPv6 prefix of 96 bits"), "write one such as \"64:ff9b:1:2::/96\""))
+            Err(InvalidValueError::new(format!("{other} is no IPv6 prefix of 96 bits"), "write one such as \"64:ff9b:1:2::/96\""))
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_one_subnet_or_one_of_each_family() {
+    fn accepts_one_subnet_per_family() {
         let toml_value = |text: &'static str| DeValue::parse(text).expect("a TOML value").into_inner();
         for bad in ["[]", "[\"10.0.0.0/8\", \"10.1.0.0/16\"]", "[\"10.0.0.0/8\", \"fd00::/8\", \"fe00::/8\"]", "7"] {
             assert!(subnets(&toml_value(bad)).is_err(), "{bad}");

@@ -8,41 +8,41 @@ use nova_model::Limits;
 
 use super::body::BodyRules;
 use crate::endpoint::Endpoint;
-use crate::endpoint::bandwidth::Pace;
+use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
 use crate::protocol::framing;
 
 /// The bounds of one connection on which requests come.
-pub struct HttpBounds {
+pub struct HttpLimits {
     /// Size and time of a request's head.
-    pub gate: framing::Limits,
+    pub request_head: framing::MessageLimits,
     /// Size of an answer's head.
-    pub answer_gate: framing::Limits,
+    pub response_head: framing::MessageLimits,
     /// How long the connection may be without a request.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Rules for the bodies of requests.
-    pub requests: BodyRules,
+    pub request_body: BodyRules,
     /// Rules for the bodies of answers.
-    pub answers: BodyRules,
+    pub response_body: BodyRules,
 }
 
-impl HttpBounds {
+impl HttpLimits {
     /// For a connection whose requests go in the direction `flow`.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, limits: &Limits, flow: Flow) -> Self {
         // One `Rc` per connection: requests must not touch a reference count that threads share.
-        let pace = |flow| Rc::new(Pace::new(endpoint, flow));
+        let limiter = |flow| Rc::new(BandwidthLimiter::new(endpoint, flow));
         Self {
-            gate: framing::Limits {
-                head_bytes: limits.header_bytes,
-                head_time: limits.header_time,
+            request_head: framing::MessageLimits {
+                head_bytes: limits.max_header_bytes,
+                head_timeout: limits.header_timeout,
                 ws_targets: flow == Flow::FromGuest,
-                ..framing::Limits::default()
+                ..framing::MessageLimits::default()
             },
-            answer_gate: framing::Limits { head_bytes: limits.header_bytes, ..framing::Limits::default() },
-            idle: limits.idle_time,
-            requests: BodyRules::request(pace(flow), limits.body_time),
-            answers: BodyRules::answer(pace(flow.back()), limits.answer_time),
+            response_head: framing::MessageLimits { head_bytes: limits.max_header_bytes, ..framing::MessageLimits::default() },
+            idle_timeout: limits.idle_timeout,
+            request_body: BodyRules::for_request(limiter(flow), limits.body_timeout),
+            response_body: BodyRules::for_response(limiter(flow.reverse()), limits.response_timeout),
         }
     }
 }

@@ -4,17 +4,17 @@ use crate::reason::Reason;
 
 /// What happened to a connection from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum ConnectionEvent {
     /// Another policy is active, or the connection has reached its lifetime: decide again.
     PolicyChanged,
     /// Finish what is open, take nothing new.
     Draining,
     /// The caller's certificate has ended, or somebody else needs its place: finish what is open, take nothing new.
-    PeerEnding(Reason),
+    Shutdown(Reason),
     /// The caller's identity counts no more, or its connection has held too much memory for too long: end now.
-    PeerEnded(Reason),
+    Abort(Reason),
     /// The connection has reached its greatest age: finish what is open, take nothing new.
-    Aged,
+    LifetimeExpired,
     /// End now.
     Closed,
 }

@@ -9,60 +9,60 @@ use http::Response;
 
 /// Most bytes of header fields in the interim answers of one exchange. Further answers are left out: nothing depends on
 /// them, and they would wait in memory for a caller that reads nothing.
-const MOST: usize = 16 * 1024;
+const MAX_HEADER_BYTES: usize = 16 * 1024;
 /// Most interim answers of one exchange. Callers may give up on more: the gates do as well.
-const COUNT: usize = 16;
+const MAX_RESPONSES: usize = 16;
 
 /// The interim answers of the current exchange. hyper requires that they can be reached from another thread.
 #[derive(Clone, Default)]
-pub struct Interims(Arc<Shared>);
+pub struct InterimResponses(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    found: Mutex<Found>,
-    teller: AtomicWaker,
+    queue: Mutex<Queue>,
+    waker: AtomicWaker,
 }
 
 #[derive(Default)]
-struct Found {
-    answers: VecDeque<Response<()>>,
+struct Queue {
+    responses: VecDeque<Response<()>>,
     /// Bytes of all answers since the exchange began.
     bytes: usize,
     count: usize,
 }
 
-impl Interims {
+impl InterimResponses {
     /// Forgets the interim answers of the exchange before.
-    pub fn begin(&self) {
-        *self.found() = Found::default();
+    pub fn reset(&self) {
+        *self.lock() = Queue::default();
     }
 
     /// Adds an answer that has come from the other side.
-    pub fn push(&self, answer: Response<()>) {
-        let bytes: usize = answer.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    pub fn push(&self, response: Response<()>) {
+        let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         {
-            let mut found = self.found();
-            if found.bytes + bytes > MOST || found.count == COUNT {
+            let mut queue = self.lock();
+            if queue.bytes + bytes > MAX_HEADER_BYTES || queue.count == MAX_RESPONSES {
                 return;
             }
-            found.bytes += bytes;
-            found.count += 1;
-            found.answers.push_back(answer);
+            queue.bytes += bytes;
+            queue.count += 1;
+            queue.responses.push_back(response);
         }
-        self.0.teller.wake();
+        self.0.waker.wake();
     }
 
     /// Gives the answers that are there to `tell`, and wakes the task of `cx` when another one comes.
-    pub fn tell(&self, cx: &Context<'_>, mut tell: impl FnMut(Response<()>)) {
-        self.0.teller.register(cx.waker());
+    pub fn send(&self, cx: &Context<'_>, mut send: impl FnMut(Response<()>)) {
+        self.0.waker.register(cx.waker());
         loop {
             // The lock is not held while `tell` runs.
-            let Some(answer) = self.found().answers.pop_front() else { return };
-            tell(answer);
+            let Some(response) = self.lock().responses.pop_front() else { return };
+            send(response);
         }
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
-        self.0.found.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -25,17 +25,17 @@ use std::time::Instant;
 
 use nova_engine::input::Direction;
 
-use crate::audit::{AuditSink, Kind, Record};
+use crate::audit::{AuditSink, RecordKind, Record};
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
 
-pub use bounds::HttpBounds;
-pub use cut::{Cut, until_closed, until_overdue, until_port_overdue};
-pub use event::Event;
-pub use interim::Interims;
-pub use peer::PeerWatch;
-pub use registry::{Guard, Live, Registry};
-pub use taken_back::taken_back;
+pub use bounds::HttpLimits;
+pub use cut::{CloseWatcher, until_closed, until_close_deadline, until_port_close_deadline};
+pub use event::ConnectionEvent;
+pub use interim::InterimResponses;
+pub use peer::PeerWatcher;
+pub use registry::{RegistrationGuard, ConnectionInfo, ConnectionRegistry};
+pub use taken_back::into_raw_stream;
 pub use target::{canonical_path, literal_path};
 
 /// A connection that belongs to an endpoint, counted against its cap, with an open record.
@@ -55,21 +55,21 @@ impl Accepted {
         endpoint: &Arc<Endpoint>,
         sink: &Arc<AuditSink>,
         direction: Direction,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
     ) -> Option<Self> {
-        let came = Instant::now();
-        match endpoint.admit(Some(from.ip())).await {
+        let accepted_at = Instant::now();
+        match endpoint.admit(Some(peer_addr.ip())).await {
             Ok(admission) => {
-                let mut accepted = Self::counted(admission, sink, direction);
-                accepted.record.since(came);
-                accepted.record.src(from);
+                let mut accepted = Self::from_admission(admission, sink, direction);
+                accepted.record.set_start_time(accepted_at);
+                accepted.record.set_src(peer_addr);
                 Some(accepted)
             }
-            Err(none) => {
-                let mut record = Record::open(sink, Kind::Connection, direction, &endpoint.spec());
-                record.since(came);
-                record.src(from);
-                record.deny(none.into());
+            Err(error) => {
+                let mut record = Record::open(sink, RecordKind::Connection, direction, &endpoint.spec());
+                record.set_start_time(accepted_at);
+                record.set_src(peer_addr);
+                record.deny(error.into());
                 None
             }
         }
@@ -77,24 +77,24 @@ impl Accepted {
 
     /// A connection that has its place already.
     #[must_use]
-    pub fn counted(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
+    pub fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
         let endpoint = Arc::clone(admission.endpoint());
         // A copy: every request of the connection clones this `Arc`, and must not touch a count that threads share.
         let spec = Arc::new(EndpointSpec::clone(&endpoint.spec()));
-        let record = Record::open(sink, Kind::Connection, direction, &spec);
+        let record = Record::open(sink, RecordKind::Connection, direction, &spec);
         Self { endpoint, spec, record, admission }
     }
 
     /// The next stage: now it is known who calls.
     #[must_use]
-    pub fn identified(mut self, who: Caller) -> Identified {
-        if let Some(peer) = &who.identity {
-            self.record.peer(&peer.label(), peer.ca.as_deref());
+    pub fn identify(mut self, caller: Caller) -> Identified {
+        if let Some(peer) = &caller.identity {
+            self.record.set_peer(&peer.label(), peer.ca.as_deref());
         }
-        if let Some(addr) = who.addr {
-            self.record.src(addr);
+        if let Some(addr) = caller.addr {
+            self.record.set_src(addr);
         }
-        Identified { endpoint: self.endpoint, spec: self.spec, record: self.record, who, admission: self.admission }
+        Identified { endpoint: self.endpoint, spec: self.spec, record: self.record, caller, admission: self.admission }
     }
 }
 
@@ -116,7 +116,7 @@ pub struct Identified {
     /// The connection's record.
     pub record: Record,
     /// Who calls.
-    pub who: Caller,
+    pub caller: Caller,
     #[allow(dead_code, reason = "held for its Drop: the connection's place under the cap")]
     admission: Admission,
 }

@@ -5,61 +5,61 @@ use std::sync::Arc;
 use nova_daemon::clock::Deadline;
 use tokio::sync::watch;
 
-use super::event::Event;
+use super::event::ConnectionEvent;
 use crate::identity::PeerIdentity;
 use crate::reason::Reason;
-use crate::tls::{HandshakeFailure, PeerVerifier};
+use crate::tls::{HandshakeError, PeerVerifier};
 
 /// One caller, while its connection is open.
-pub struct PeerWatch {
+pub struct PeerWatcher {
     identity: PeerIdentity,
     verifier: Arc<PeerVerifier>,
     trust: watch::Receiver<u64>,
     /// The end of its certificate, and when the connection must be over.
-    ends: Deadline,
-    over: Deadline,
-    ending: bool,
+    expiry: Deadline,
+    grace_end: Deadline,
+    expiry_reported: bool,
 }
 
-impl PeerWatch {
+impl PeerWatcher {
     /// Trust may have changed since the handshake, so the first look is at once.
     #[must_use]
     pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
         let mut trust = verifier.trust().watch();
         trust.mark_changed();
-        let (ends, over) = (Deadline::at(identity.not_after), Deadline::at(identity.not_after + verifier.grace()));
-        Self { identity, verifier, trust, ends, over, ending: false }
+        let (expiry, grace_end) = (Deadline::at(identity.not_after), Deadline::at(identity.not_after + verifier.grace()));
+        Self { identity, verifier, trust, expiry, grace_end, expiry_reported: false }
     }
 
     /// When something changes about the peer. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Event {
+    pub(super) async fn next(&mut self) -> ConnectionEvent {
         loop {
-            if self.over.is_over() {
-                return Event::PeerEnded(Reason::PeerExpired);
+            if self.grace_end.is_expired() {
+                return ConnectionEvent::Abort(Reason::PeerExpired);
             }
-            if self.ends.is_over() && !self.ending {
-                self.ending = true;
-                return Event::PeerEnding(Reason::PeerExpired);
+            if self.expiry.is_expired() && !self.expiry_reported {
+                self.expiry_reported = true;
+                return ConnectionEvent::Shutdown(Reason::PeerExpired);
             }
-            let next = if self.ending { self.over } else { self.ends };
+            let deadline = if self.expiry_reported { self.grace_end } else { self.expiry };
             tokio::select! {
                 biased;
                 changed = self.trust.changed() => {
                     // The sender ends with the process only.
                     if changed.is_err() {
-                        return Event::Closed;
+                        return ConnectionEvent::Closed;
                     }
-                    if let Some(reason) = self.doubt() {
-                        return Event::PeerEnded(reason);
+                    if let Some(reason) = self.reverify() {
+                        return ConnectionEvent::Abort(reason);
                     }
                 }
-                () = next.reached() => {}
+                () = deadline.reached() => {}
             }
         }
     }
 
     /// Why the caller would not be accepted now. Ends of certificates do not count here: they have a grace.
-    fn doubt(&self) -> Option<Reason> {
-        self.verifier.confirm(&self.identity).err().map(HandshakeFailure::reason)
+    fn reverify(&self) -> Option<Reason> {
+        self.verifier.reverify(&self.identity).err().map(HandshakeError::reason)
     }
 }

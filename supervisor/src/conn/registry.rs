@@ -8,7 +8,7 @@ use nova_engine::input::Direction;
 
 /// What the operator sees of an open connection.
 #[derive(Debug, Clone)]
-pub struct Live {
+pub struct ConnectionInfo {
     /// Id of the connection's audit record.
     pub decision_id: String,
     /// Seen from the workload.
@@ -18,48 +18,48 @@ pub struct Live {
     /// The other side: SPIFFE ID, address, or what the guest asked for.
     pub peer: String,
     /// Port name or destination.
-    pub what: String,
+    pub target: String,
     /// When it started.
-    pub since: Instant,
+    pub opened_at: Instant,
 }
 
 /// All open connections.
 #[derive(Default)]
-pub struct Registry {
-    live: Mutex<HashMap<u64, Live>>,
-    next: std::sync::atomic::AtomicU64,
+pub struct ConnectionRegistry {
+    connections: Mutex<HashMap<u64, ConnectionInfo>>,
+    next_id: std::sync::atomic::AtomicU64,
 }
 
-impl Registry {
+impl ConnectionRegistry {
     /// Adds a connection; it is removed when the guard is dropped.
     #[must_use]
-    pub fn enter(self: &Arc<Self>, live: Live) -> Guard {
-        let id = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        self.lock().insert(id, live);
-        Guard { registry: Arc::clone(self), id }
+    pub fn register(self: &Arc<Self>, info: ConnectionInfo) -> RegistrationGuard {
+        let id = self.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.lock().insert(id, info);
+        RegistrationGuard { registry: Arc::clone(self), id }
     }
 
     /// All open connections, oldest first.
     #[must_use]
-    pub fn list(&self) -> Vec<Live> {
-        let mut all: Vec<_> = self.lock().iter().map(|(id, live)| (*id, live.clone())).collect();
+    pub fn list(&self) -> Vec<ConnectionInfo> {
+        let mut all: Vec<_> = self.lock().iter().map(|(id, info)| (*id, info.clone())).collect();
         all.sort_by_key(|(id, _)| *id);
-        all.into_iter().map(|(_, live)| live).collect()
+        all.into_iter().map(|(_, info)| info).collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Live>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, ConnectionInfo>> {
         // A panic while holding the lock leaves the map whole: insert and remove are single calls.
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Keeps a connection listed.
-pub struct Guard {
-    registry: Arc<Registry>,
+pub struct RegistrationGuard {
+    registry: Arc<ConnectionRegistry>,
     id: u64,
 }
 
-impl Drop for Guard {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.registry.lock().remove(&self.id);
     }

@@ -5,16 +5,16 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use serde::Serialize;
 
-use super::body::ReplyBody;
+use super::body::ResponseBody;
 use crate::audit::{Entry, next_decision_id};
-use crate::protocol::framing::Fault;
-use crate::reason::{Public, Reason};
+use crate::protocol::framing::RejectionDiagnostic;
+use crate::reason::{PublicReason, Reason};
 
 /// Carries the decision id to the caller.
 pub const DECISION_ID: &str = "x-nova-decision-id";
 
 #[derive(Serialize)]
-struct Problem<'a> {
+struct ProblemDetails<'a> {
     r#type: &'static str,
     title: &'static str,
     status: u16,
@@ -31,7 +31,7 @@ struct Problem<'a> {
 
 /// How a caller reads a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum ErrorFormat {
     /// A status code with problem details.
     Problem,
     /// 200 with a gRPC status and no message: clients of gRPC take any other status for a broken server.
@@ -40,10 +40,10 @@ pub enum Form {
     GrpcWeb,
 }
 
-impl Form {
+impl ErrorFormat {
     /// What the content type of the request asks for.
     #[must_use]
-    pub fn of(headers: &HeaderMap) -> Self {
+    pub fn from_headers(headers: &HeaderMap) -> Self {
         let value = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
         match value.strip_prefix(b"application/grpc") {
             Some([] | [b'+' | b';' | b' ', ..]) => Self::Grpc,
@@ -55,11 +55,11 @@ impl Form {
 
 /// The answer for `reason` in the form that the caller reads. `call` is what the caller itself asked for and is told only to
 /// guests of this node, together with the command that explains the denial; outsiders get the id alone.
-pub fn refusal(record: &mut Entry, reason: Reason, call: Option<&str>, form: Form) -> Response<ReplyBody> {
-    let mut response = match form {
-        Form::Problem => problem(record, reason.public(), call),
-        Form::Grpc => trailers_only(record, reason.public(), call, "application/grpc"),
-        Form::GrpcWeb => trailers_only(record, reason.public(), call, "application/grpc-web"),
+pub fn error_response(record: &mut Entry, reason: Reason, call: Option<&str>, format: ErrorFormat) -> Response<ResponseBody> {
+    let mut response = match format {
+        ErrorFormat::Problem => problem_response(record, reason.public(), call),
+        ErrorFormat::Grpc => trailers_only(record, reason.public(), call, "application/grpc"),
+        ErrorFormat::GrpcWeb => trailers_only(record, reason.public(), call, "application/grpc-web"),
     };
     let headers = response.headers_mut();
     headers.insert(DECISION_ID, HeaderValue::from_str(record.decision_id()).unwrap_or(HeaderValue::from_static("-")));
@@ -69,31 +69,31 @@ pub fn refusal(record: &mut Entry, reason: Reason, call: Option<&str>, form: For
 
 /// The same as the bytes of a whole answer that ends its connection: for a caller that spoke anything but HTTP, and
 /// whose log may show the answer.
-pub fn refusal_bytes(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
+pub fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
     let public = reason.public();
     let body = problem_body(record, public, Some(call));
-    whole_answer(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
+    serialize_response(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
 }
 
 /// The same for a request that its gate refused: there is no record of it yet, so the decision id comes with it.
 #[must_use]
-pub fn refusal_of_gate(fault: &Fault) -> (String, Vec<u8>) {
-    let (id, status) = (next_decision_id(), fault.refusal.status());
-    let problem = Problem {
+pub fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
+    let (id, status) = (next_decision_id(), error.reason.status());
+    let problem = ProblemDetails {
         r#type: "about:blank",
-        title: title(Public::Malformed),
+        title: title(PublicReason::Malformed),
         status: status.as_u16(),
-        detail: &fault.text,
+        detail: &error.text,
         message: None,
         decision_id: &id,
         call: None,
         explain: None,
     };
-    let answer = whole_answer(status, &id, &problem.to_json());
-    (id, answer)
+    let response = serialize_response(status, &id, &problem.to_json());
+    (id, response)
 }
 
-fn whole_answer(status: StatusCode, id: &str, body: &[u8]) -> Vec<u8> {
+fn serialize_response(status: StatusCode, id: &str, body: &[u8]) -> Vec<u8> {
     let head = format!(
         "HTTP/1.1 {} {}\r\ncontent-type: application/problem+json\r\n{DECISION_ID}: {id}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         status.as_str(),
@@ -103,7 +103,7 @@ fn whole_answer(status: StatusCode, id: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-impl Problem<'_> {
+impl ProblemDetails<'_> {
     fn to_json(&self) -> Vec<u8> {
         // Serialising strings and numbers cannot fail; an empty body would still carry the id in its header.
         serde_json::to_vec(self).unwrap_or_default()
@@ -111,23 +111,23 @@ impl Problem<'_> {
 }
 
 /// The text for the caller: what was wrong with its request, or else what the reason means.
-fn detail<'a>(record: &'a Entry, public: Public, call: Option<&str>) -> &'a str {
+fn detail<'a>(record: &'a Entry, public: PublicReason, call: Option<&str>) -> &'a str {
     match record.fault_text() {
-        "" if call.is_some() => public.text_for_guests(),
-        "" => public.text(),
-        fault => fault,
+        "" if call.is_some() => public.guest_message(),
+        "" => public.message(),
+        message => message,
     }
 }
 
-fn problem_body(record: &mut Entry, public: Public, call: Option<&str>) -> Vec<u8> {
-    record.status(public.status());
+fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) -> Vec<u8> {
+    record.set_status(public.status());
     let id = record.decision_id();
-    let problem = Problem {
+    let problem = ProblemDetails {
         r#type: "about:blank",
         title: title(public),
         status: public.status(),
         detail: detail(record, public, call),
-        message: (public == Public::TooLarge).then(|| public.text()),
+        message: (public == PublicReason::TooLarge).then(|| public.message()),
         decision_id: id,
         call,
         explain: call.map(|_| format!("nova-supervisor replay {id}")),
@@ -135,9 +135,9 @@ fn problem_body(record: &mut Entry, public: Public, call: Option<&str>) -> Vec<u
     problem.to_json()
 }
 
-fn problem(record: &mut Entry, public: Public, call: Option<&str>) -> Response<ReplyBody> {
+fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>) -> Response<ResponseBody> {
     let body = problem_body(record, public, call);
-    let mut response = Response::new(ReplyBody::Text(Full::new(Bytes::from(body))));
+    let mut response = Response::new(ResponseBody::Text(Full::new(Bytes::from(body))));
     *response.status_mut() = StatusCode::from_u16(public.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     if let Some(challenge) = public.challenge() {
@@ -150,29 +150,29 @@ fn problem(record: &mut Entry, public: Public, call: Option<&str>) -> Response<R
 /// libraries choose the authority by themselves, and show nothing of it.
 fn trailers_only(
     record: &mut Entry,
-    public: Public,
+    public: PublicReason,
     call: Option<&str>,
     content_type: &'static str,
-) -> Response<ReplyBody> {
-    record.status(200);
+) -> Response<ResponseBody> {
+    record.set_status(200);
     // Libraries show the message, and few the header that has the id as well.
     let id = record.decision_id();
     let text = match call {
         Some(call) => format!("{} (call: {call}; decision id: {id})", detail(record, public, Some(call))),
         None => format!("{} (decision id: {id})", detail(record, public, None)),
     };
-    record.grpc_status(public.grpc_status());
-    let mut response = Response::new(ReplyBody::Text(Full::default()));
+    record.set_grpc_status(public.grpc_status());
+    let mut response = Response::new(ResponseBody::Text(Full::default()));
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert("grpc-status", HeaderValue::from(public.grpc_status()));
     headers
-        .insert("grpc-message", HeaderValue::from_str(&percent_encoded(&text)).unwrap_or(HeaderValue::from_static("")));
+        .insert("grpc-message", HeaderValue::from_str(&percent_encode(&text)).unwrap_or(HeaderValue::from_static("")));
     response
 }
 
 /// As gRPC writes messages: printable ASCII but `%` stands for itself.
-fn percent_encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     use std::fmt::Write as _;
     text.bytes().fold(String::with_capacity(text.len()), |mut encoded, byte| {
         match byte {
@@ -184,25 +184,25 @@ fn percent_encoded(text: &str) -> String {
     })
 }
 
-fn title(public: Public) -> &'static str {
+fn title(public: PublicReason) -> &'static str {
     match public {
-        Public::Ok => "",
-        Public::Denied => "denied by policy",
-        Public::NoToken => "token required",
-        Public::BadToken => "token not valid",
-        Public::UseHttp => "use http:// for workloads",
-        Public::Malformed => "malformed request",
-        Public::EscapedSlash => "escaped slash",
-        Public::EscapedPercent => "escaped percent sign",
-        Public::EmptySegment => "empty segment",
-        Public::NoDestination => "no destination",
-        Public::NotCarried => "not carried",
-        Public::TooSlow => "too slow",
-        Public::TooLarge => "request body too large",
-        Public::Unavailable => "unavailable",
-        Public::UpstreamFailed => "destination failed",
-        Public::BadAnswer => "malformed answer",
-        Public::Withheld => "answer withheld",
-        Public::UpstreamTimeout => "destination timed out",
+        PublicReason::Ok => "",
+        PublicReason::Denied => "denied by policy",
+        PublicReason::MissingToken => "token required",
+        PublicReason::InvalidToken => "token not valid",
+        PublicReason::UseHttp => "use http:// for workloads",
+        PublicReason::Malformed => "malformed request",
+        PublicReason::EscapedSlash => "escaped slash",
+        PublicReason::EscapedPercent => "escaped percent sign",
+        PublicReason::EmptySegment => "empty segment",
+        PublicReason::NoDestination => "no destination",
+        PublicReason::Unsupported => "not carried",
+        PublicReason::RequestTimeout => "too slow",
+        PublicReason::TooLarge => "request body too large",
+        PublicReason::Unavailable => "unavailable",
+        PublicReason::UpstreamFailed => "destination failed",
+        PublicReason::BadResponse => "malformed answer",
+        PublicReason::Withheld => "answer withheld",
+        PublicReason::UpstreamTimeout => "destination timed out",
     }
 }

@@ -8,7 +8,7 @@ use nova_engine::never;
 use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
-use crate::protocol::framing::on_the_wire;
+use crate::protocol::framing::unescape_target;
 use crate::reason::Reason;
 
 /// The canonical path of a target; `*` is for OPTIONS alone. The record gets what is wrong with it.
@@ -22,8 +22,8 @@ pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result
         return if method == Method::OPTIONS { Ok(CanonicalPath::asterisk()) } else { Err(Reason::BadPath) };
     }
     CanonicalPath::parse(target.as_bytes()).map_err(|error| {
-        record.detail(error.code());
-        record.fault(error.in_words(target.as_bytes()));
+        record.set_detail(error.code());
+        record.set_fault(error.describe_with_position(target.as_bytes()));
         Reason::BadPath
     })
 }
@@ -35,7 +35,7 @@ pub fn literal_path(method: &Method, uri: &Uri) -> Option<CanonicalPath> {
 }
 
 fn origin_form(uri: &Uri) -> Cow<'_, str> {
-    let target = on_the_wire(uri.path_and_query().map_or("/", PathAndQuery::as_str));
+    let target = unescape_target(uri.path_and_query().map_or("/", PathAndQuery::as_str));
     // `http://host?query` leaves the path out.
     if target.starts_with('?') { Cow::Owned(format!("/{target}")) } else { target }
 }

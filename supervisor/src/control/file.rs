@@ -4,26 +4,26 @@
 use std::path::PathBuf;
 
 use nova_daemon::file_watch;
-use nova_daemon::file_watch::{Changes, ReadError};
+use nova_daemon::file_watch::{FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
 use nova_model::{Backend, DEV_TRUST_DOMAIN, Guest, Placement};
 use nova_proto::ids::{BootToken, WorkloadId};
 
-use super::mistakes::Mistakes;
-use super::order::{Row, Update};
-use super::service::Control;
-use super::why::Why;
-use crate::policy::bundles::MAX_BYTES;
+use super::mistakes::Diagnostics;
+use super::order::{EndpointResult, Update};
+use super::service::ControlHandle;
+use super::why::PhaseReason;
+use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
+pub enum EndpointsFileError {
     /// It cannot be read, or is being written.
     #[error("{0} ([endpoints] file names it)")]
     Read(#[from] ReadError),
     /// Every mistake in it, with line, column and remedy.
     #[error("{0}")]
-    Mistakes(Report),
+    Invalid(Report),
 }
 
 /// `endpoints.yaml`, watched.
@@ -43,7 +43,7 @@ impl FileSource {
 
     /// The same for a node of this trust domain, which counts where the file names none.
     #[must_use]
-    pub fn of(self, trust_domain: &str) -> Self {
+    pub fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { trust_domain: trust_domain.to_owned(), ..self }
     }
 
@@ -57,56 +57,56 @@ impl FileSource {
     ///
     /// # Errors
     /// When the file cannot be read, or every mistake in it.
-    pub fn load(&self) -> Result<Update, FileError> {
-        let bytes = file_watch::read(&self.path, MAX_BYTES)?;
+    pub fn load(&self) -> Result<Update, EndpointsFileError> {
+        let bytes = file_watch::read(&self.path, MAX_BUNDLE_BYTES)?;
         self.parse(&bytes)
     }
 
-    fn parse(&self, bytes: &[u8]) -> Result<Update, FileError> {
+    fn parse(&self, bytes: &[u8]) -> Result<Update, EndpointsFileError> {
         let path = self.path.display().to_string();
-        let text = report::text(&path, bytes).map_err(FileError::Mistakes)?;
-        let table = nova_model::parse_in(&path, text, &self.trust_domain).map_err(FileError::Mistakes)?;
-        let is_here = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
-        let rows = table.endpoints.into_iter().filter(is_here).map(|placement| row(placement, self.dedicated.as_ref()));
+        let text = report::decode_utf8(&path, bytes).map_err(EndpointsFileError::Invalid)?;
+        let table = nova_model::parse_with_trust_domain(&path, text, &self.trust_domain).map_err(EndpointsFileError::Invalid)?;
+        let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
+        let rows = table.endpoints.into_iter().filter(is_local).map(|placement| to_row(placement, self.dedicated.as_ref()));
         Ok(Update::Snapshot { epoch: 0, rows: rows.collect() })
     }
 
     /// Applies the file now and whenever it has changed, for ever.
-    pub async fn run(self, control: Control) -> std::convert::Infallible {
-        let (mut changes, mut told) = (Changes::default(), None);
+    pub async fn run(self, control: ControlHandle) -> std::convert::Infallible {
+        let (mut changes, mut last_error) = (FileWatcher::default(), None);
         loop {
             changes.next(|| file_watch::versions([self.path.clone()])).await;
-            match file_watch::read(&self.path, MAX_BYTES) {
+            match file_watch::read(&self.path, MAX_BUNDLE_BYTES) {
                 Ok(bytes) => {
-                    self.take(&control, &bytes).await;
-                    told = None;
+                    self.apply(&control, &bytes).await;
+                    last_error = None;
                 }
                 Err(error) => {
                     let error = error.to_string();
                     // The file is tried again and again, but the same error is told once.
-                    if told.as_ref() != Some(&error) {
-                        self.refused(&control, &error);
+                    if last_error.as_ref() != Some(&error) {
+                        self.report_error(&control, &error);
                     }
-                    told = Some(error);
-                    changes.try_again();
+                    last_error = Some(error);
+                    changes.schedule_retry();
                 }
             }
         }
     }
 
     /// Applies the file as it is.
-    async fn take(&self, control: &Control, bytes: &[u8]) {
+    async fn apply(&self, control: &ControlHandle, bytes: &[u8]) {
         match self.parse(bytes) {
             Ok(update) => {
                 control.apply(update).await;
-                control.note_source(None);
+                control.set_source_error(None);
             }
-            Err(error) => self.refused(control, &error.to_string()),
+            Err(error) => self.report_error(control, &error.to_string()),
         }
     }
 
-    fn refused(&self, control: &Control, error: &str) {
-        control.note_source(Some(format!("the endpoints file is refused, what was served before stays: {error}")));
+    fn report_error(&self, control: &ControlHandle, error: &str) {
+        control.set_source_error(Some(format!("the endpoints file is refused, what was served before stays: {error}")));
         tracing::error!(
             file = %self.path.display(), "endpoints file refused, what was served before stays:\n{error}"
         );
@@ -114,23 +114,23 @@ impl FileSource {
 }
 
 /// The row as this supervisor can serve it; `only` is the one workload that it is for, if any.
-fn row(placement: Placement, only: Option<&WorkloadId>) -> Row {
+fn to_row(placement: Placement, own_workload: Option<&WorkloadId>) -> EndpointResult {
     let Placement { mut endpoint, backend, boot_token, dedicated, socket, .. } = placement;
     // Who is called through a relay, and not on a socket, is told nothing of one.
     if matches!(backend, Some(Backend::Uds { .. })) {
-        endpoint.delivery = socket.asked.and_then(|asked| asked.parse().ok());
+        endpoint.delivery = socket.requested.and_then(|requested| requested.parse().ok());
     }
-    let mut mistakes = Mistakes::default();
-    mistakes.check_instance(only, endpoint.workload.id.as_str(), dedicated);
-    let backend = mistakes.keep(Why::WaitingForBackend, backend.ok_or("backend is missing: write where the guest is"));
+    let mut diagnostics = Diagnostics::default();
+    diagnostics.check_instance(own_workload, endpoint.workload.id.as_str(), dedicated);
+    let backend = diagnostics.check(PhaseReason::WaitingForBackend, backend.ok_or("backend is missing: write where the guest is"));
     let boot_token = match backend {
         // There is no guest that could show one.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
-        _ => mistakes.keep(Why::BadToken, boot_token.ok_or("boot_token is missing: write what the guest has")),
+        _ => diagnostics.check(PhaseReason::BadToken, boot_token.ok_or("boot_token is missing: write what the guest has")),
     };
     let (pod, generation) = (endpoint.pod_uid.to_string(), endpoint.generation);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
-    mistakes.verdict(guest.map(|guest| endpoint.with_guest(guest)), pod, generation)
+    diagnostics.finish(guest.map(|guest| endpoint.with_guest(guest)), pod, generation)
 }
 
 #[cfg(test)]
@@ -161,11 +161,11 @@ endpoints:
         FileSource::new("endpoints.yaml".into(), "node-1".into())
     }
 
-    fn rows(text: &str) -> Vec<Row> {
-        rows_of(&source(), text)
+    fn rows(text: &str) -> Vec<EndpointResult> {
+        rows_from(&source(), text)
     }
 
-    fn rows_of(source: &FileSource, text: &str) -> Vec<Row> {
+    fn rows_from(source: &FileSource, text: &str) -> Vec<EndpointResult> {
         match source.parse(text.as_bytes()) {
             Ok(Update::Snapshot { rows, .. }) => rows,
             other => panic!("a snapshot, not {other:?}"),
@@ -173,78 +173,78 @@ endpoints:
     }
 
     #[test]
-    fn a_broken_file_tells_all_mistakes_with_their_place() {
+    fn reports_all_errors_with_locations() {
         let broken = GOOD.replace("127.0.0.21", "nowhere").replace("8443", "0").replace("state: ready", "state: on");
         let error = source().parse(broken.as_bytes()).expect_err("refused").to_string();
         assert!(error.matches("endpoints.yaml:").count() >= 3, "{error}");
     }
 
     #[test]
-    fn rows_that_this_version_does_not_serve_are_refused_alone() {
+    fn rejects_entries_individually() {
         let two = format!("{GOOD}{}", GOOD.replace("endpoints:", "").replace("-a\n", "-b\n").replace(".21", ".22"));
         let two = two.replacen("    state: ready", "    isolation: dedicated\n    state: ready", 1);
         let rows = rows(&two);
-        assert_eq!(rows[0].as_ref().expect_err("no dedicated instance").why, Why::DedicatedNotHere);
+        assert_eq!(rows[0].as_ref().expect_err("no dedicated instance").reason, PhaseReason::DedicatedNotHere);
         assert!(rows[1].is_ok());
     }
 
     #[test]
-    fn a_dedicated_instance_takes_the_dedicated_rows_of_its_workload_alone() {
+    fn dedicated_accepts_only_own_workload() {
         let own = source().dedicated_to(WorkloadId::new("service-a").ok());
         let dedicated = GOOD.replace("    state: ready", "    isolation: dedicated\n    state: ready");
-        assert!(rows_of(&own, &dedicated)[0].is_ok());
-        for not_ours in [GOOD.to_owned(), dedicated.replace("workload_id: service-a", "workload_id: service-b")] {
-            assert_eq!(rows_of(&own, &not_ours)[0].as_ref().expect_err("another's").why, Why::OnlyOneWorkload);
+        assert!(rows_from(&own, &dedicated)[0].is_ok());
+        for foreign in [GOOD.to_owned(), dedicated.replace("workload_id: service-a", "workload_id: service-b")] {
+            assert_eq!(rows_from(&own, &foreign)[0].as_ref().expect_err("another's").reason, PhaseReason::OnlyOneWorkload);
         }
     }
 
     #[test]
-    fn rows_of_other_nodes_are_not_ours() {
+    fn skips_entries_for_other_nodes() {
         assert!(rows(&GOOD.replace("    state", "    node: node-2\n    state")).is_empty());
         assert_eq!(rows(&GOOD.replace("    state", "    node: node-1\n    state")).len(), 1);
     }
 
     #[test]
-    fn a_check_of_the_app_is_ordered_as_it_is_written() {
+    fn parses_health_check() {
         let check =
             "protocol: http, health: {http_path: /live, interval_ms: 300, timeout_ms: 200, unhealthy_after: 2}}";
-        let order = rows(&GOOD.replace("protocol: http}", check)).remove(0).expect("valid");
-        assert_eq!(order.workload.ports[0].health, HealthCheck::Http("/live".to_owned()));
+        let spec = rows(&GOOD.replace("protocol: http}", check)).remove(0).expect("valid");
+        assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/live".to_owned()));
         let (interval, timeout) = (Duration::from_millis(300), Duration::from_millis(200));
-        assert_eq!(order.health, HealthPlan { interval, timeout, unhealthy_after: 2 });
-        let order = rows(GOOD).remove(0).expect("valid");
-        assert_eq!((&order.workload.ports[0].health, order.health), (&HealthCheck::Connect, HealthPlan::default()));
+        assert_eq!(spec.health, HealthPlan { interval, timeout, unhealthy_after: 2 });
+        let spec = rows(GOOD).remove(0).expect("valid");
+        assert_eq!((&spec.workload.ports[0].health, spec.health), (&HealthCheck::Connect, HealthPlan::default()));
     }
 
     #[test]
-    fn all_ports_of_an_app_on_the_node_lead_to_its_one_socket() {
+    fn uds_backend_shares_one_socket() {
         let ports =
             "[{name: https, port: 443, mode: mtls, protocol: http}, {name: raw, port: 5, target_port: 6, mode: tcp}]";
         let text = GOOD
             .replace("{hybrid: {file: v.sock, half_close: false}}", "{uds: {file: app.sock}}")
             .replace("    boot_token: 000102030405060708090a0b0c0d0e0f\n", "")
             .replace("[{name: https, port: 8443, target_port: 8080, mode: mtls, protocol: http}]", ports);
-        let order = rows(&text).remove(0).expect("valid");
+        let spec = rows(&text).remove(0).expect("valid");
         let socket = PortTarget::Socket("app.sock".to_owned());
-        assert!(order.workload.ports.len() == 2 && order.workload.ports.iter().all(|port| port.target == socket));
-        assert!(!order.guest.boot_token.matches(&[0; 16]), "nobody can show a token that was never given");
+        assert!(spec.workload.ports.len() == 2 && spec.workload.ports.iter().all(|port| port.target == socket));
+        assert!(!spec.guest.boot_token.matches(&[0; 16]), "nobody can show a token that was never given");
         let other = text.replace("target_port: 6", "target_unix: other.sock");
         let error = source().parse(other.as_bytes()).expect_err("two sockets").to_string();
         assert!(error.contains("the app has one socket for all ports"), "{error}");
-        let asked = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: container}}\n");
-        let order = rows(&asked).remove(0).expect("valid");
-        assert_eq!(order.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
+        let requested = format!("{text}    uds_socket: uds/app.sock\n    guest: {{runtime_class: container}}\n");
+        let spec = rows(&requested).remove(0).expect("valid");
+        assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
     }
 
     #[test]
-    fn a_row_becomes_an_order() {
-        let order = rows(GOOD).remove(0).expect("valid");
-        assert_eq!(order.state, State::Ready);
-        assert_eq!(order.workload.spiffe_id.as_str(), "spiffe://dev.invalid/t/t/w/service-a");
-        assert_eq!((order.generation, order.workload.ports[0].port), (3, 8443));
+    fn converts_entry_to_spec() {
+        let spec = rows(GOOD).remove(0).expect("valid");
+        assert_eq!(spec.state, State::Ready);
+        assert_eq!(spec.workload.spiffe_id.as_str(), "spiffe://dev.invalid/t/t/w/service-a");
+        assert_eq!((spec.generation, spec.workload.ports[0].port), (3, 8443));
         let hybrid = Backend::Hybrid { file: "v.sock".into(), vmm_uid: None, half_close: false };
-        assert_eq!(order.guest.backend, hybrid);
-        assert_eq!(order.dependencies[0].host.as_str(), "db.t.nova");
-        assert!(order.guest.boot_token.matches(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]));
+        assert_eq!(spec.guest.backend, hybrid);
+        assert_eq!(spec.dependencies[0].host.as_str(), "db.t.nova");
+        assert!(spec.guest.boot_token.matches(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]));
     }
 }

@@ -6,30 +6,30 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::order::Key;
+use super::order::EndpointKey;
 
 /// The notes that the service has not taken yet.
 #[derive(Default)]
-pub(super) struct Lost {
+pub(super) struct PresenceChanges {
     /// Whether the guest is there, as it was last told.
-    keys: Mutex<HashMap<Key, bool>>,
-    news: Notify,
+    pending: Mutex<HashMap<EndpointKey, bool>>,
+    notify: Notify,
 }
 
-impl Lost {
+impl PresenceChanges {
     /// Notes that a guest is gone or back. Any thread may call it; it never waits.
-    pub(super) fn tell(&self, key: Key, is_there: bool) {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner).insert(key, is_there);
-        self.news.notify_one();
+    pub(super) fn record(&self, key: EndpointKey, is_present: bool) {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(key, is_present);
+        self.notify.notify_one();
     }
 
     /// Resolves when there is something to take. Cancel-safe.
-    pub(super) async fn news(&self) {
-        self.news.notified().await;
+    pub(super) async fn changed(&self) {
+        self.notify.notified().await;
     }
 
     /// All notes since the last time.
-    pub(super) fn take(&self) -> HashMap<Key, bool> {
-        std::mem::take(&mut *self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(super) fn take(&self) -> HashMap<EndpointKey, bool> {
+        std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -31,8 +31,8 @@ pub mod stream;
 pub mod table;
 pub mod why;
 
-pub use self::board::Board;
-pub use self::order::{Key, Rejection, Row, Update};
-pub use self::plane::{DataPlane, PolicyView, RouteOwner, Services, Timing};
-pub use self::service::Control;
-pub use self::why::{Phase, Why};
+pub use self::board::StatusQueue;
+pub use self::order::{EndpointKey, Rejection, EndpointResult, Update};
+pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};
+pub use self::service::ControlHandle;
+pub use self::why::{Phase, PhaseReason};

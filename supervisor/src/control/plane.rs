@@ -15,8 +15,8 @@ use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
-use crate::net::guest::Unwell;
-use crate::net::pair::Pair;
+use crate::net::guest::HealthFailure;
+use crate::net::pair::InstancePair;
 use crate::net::routes::{RouteError, Routes};
 use crate::policy::active::PolicyCell;
 
@@ -30,7 +30,7 @@ pub struct Services {
     /// What is put into the calls of apps.
     pub credentials: Arc<Credentials>,
     /// Who makes addresses local.
-    pub routes: Arc<dyn RouteOwner>,
+    pub routes: Arc<dyn RouteManager>,
     /// The active bundle.
     pub policy: Arc<dyn PolicyView>,
     /// The sockets of apps that run on the node.
@@ -38,7 +38,7 @@ pub struct Services {
     /// What the data plane looks endpoints up in.
     pub table: Arc<EndpointTable>,
     /// This instance, as the other one of the node sees it.
-    pub pair: Pair,
+    pub pair: InstancePair,
     /// Time spans.
     pub timing: Timing,
 }
@@ -60,7 +60,7 @@ pub trait DataPlane: Send + Sync + 'static {
 
     /// Stops listening on a port until [`DataPlane::listen`] is called again, because the other instance serves its callers. Open
     /// connections go on, and those that carry one request after the other end in good order.
-    fn leave_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
+    fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
     /// Stops listening on a port that an update took away. Its open connections drain as those of an endpoint do: what is asked
     /// for finishes, and after the endpoint's drain timeout they are cut.
@@ -80,14 +80,14 @@ pub trait DataPlane: Send + Sync + 'static {
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>>;
 
     /// One health check of one port through the relay. The caller bounds it in time.
-    fn health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), Unwell>>;
+    fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthFailure>>;
 
     /// Whether the guest's VMM does not run any more. False if that cannot be told. The caller bounds it in time.
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool>;
 }
 
 /// Who makes workload addresses local.
-pub trait RouteOwner: Send + Sync + 'static {
+pub trait RouteManager: Send + Sync + 'static {
     /// Makes the address local, or checks that it is. May block for a moment.
     ///
     /// # Errors
@@ -101,7 +101,7 @@ pub trait RouteOwner: Send + Sync + 'static {
     fn release(&self, ip: IpAddr) -> Result<(), RouteError>;
 }
 
-impl RouteOwner for Routes {
+impl RouteManager for Routes {
     fn ensure(&self, ip: IpAddr) -> Result<(), RouteError> {
         Self::ensure(self, ip)
     }
@@ -114,10 +114,10 @@ impl RouteOwner for Routes {
 /// What the control service must know of the active bundle.
 pub trait PolicyView: Send + Sync + 'static {
     /// Whether the active bundle has data for the endpoint's workload. False without a bundle.
-    fn knows(&self, spec: &EndpointSpec) -> bool;
+    fn has_workload(&self, spec: &EndpointSpec) -> bool;
 
     /// Whether this instance decides calls, and does not refuse every one.
-    fn decides(&self) -> bool;
+    fn can_authorize(&self) -> bool;
 
     /// Revision of the active bundle; empty without one.
     fn revision(&self) -> String;
@@ -127,12 +127,12 @@ pub trait PolicyView: Send + Sync + 'static {
 }
 
 impl PolicyView for PolicyCell {
-    fn knows(&self, spec: &EndpointSpec) -> bool {
-        self.load().is_some_and(|policy| policy.knows_workload(spec.workload.id.as_str()))
+    fn has_workload(&self, spec: &EndpointSpec) -> bool {
+        self.load().is_some_and(|policy| policy.has_workload(spec.workload.id.as_str()))
     }
 
-    fn decides(&self) -> bool {
-        Self::decides(self)
+    fn can_authorize(&self) -> bool {
+        Self::can_decide(self)
     }
 
     fn revision(&self) -> String {
@@ -148,31 +148,31 @@ impl PolicyView for PolicyCell {
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     /// First retry of what failed, and first interval of health checks.
-    pub first_retry: Duration,
+    pub min_retry_delay: Duration,
     /// Longest retry.
-    pub last_retry: Duration,
+    pub max_retry_delay: Duration,
     /// Until a missing SVID is reported as `svid_timeout`.
-    pub svid_deadline: Duration,
+    pub svid_timeout: Duration,
     /// Between statuses of one phase for one endpoint.
-    pub status_gap: Duration,
+    pub status_interval: Duration,
     /// How long connections may take to end after they were cut.
-    pub cut_deadline: Duration,
+    pub abort_timeout: Duration,
     /// First delay before novalet is called again.
-    pub first_reconnect: Duration,
+    pub min_reconnect_delay: Duration,
     /// Longest delay before novalet is called again.
-    pub last_reconnect: Duration,
+    pub max_reconnect_delay: Duration,
 }
 
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            first_retry: Duration::from_millis(250),
-            last_retry: Duration::from_secs(5),
-            svid_deadline: Duration::from_secs(30),
-            status_gap: Duration::from_millis(200),
-            cut_deadline: Duration::from_secs(2),
-            first_reconnect: Duration::from_millis(100),
-            last_reconnect: Duration::from_secs(5),
+            min_retry_delay: Duration::from_millis(250),
+            max_retry_delay: Duration::from_secs(5),
+            svid_timeout: Duration::from_secs(30),
+            status_interval: Duration::from_millis(200),
+            abort_timeout: Duration::from_secs(2),
+            min_reconnect_delay: Duration::from_millis(100),
+            max_reconnect_delay: Duration::from_secs(5),
         }
     }
 }

@@ -7,30 +7,30 @@ use nova_proto::ids::PodUid;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
-use super::board::{Board, Status};
+use super::board::{StatusQueue, Status};
 use super::delivery;
-use super::driver::{EndpointTask, Reporter};
-use super::lost::Lost;
-use super::order::{Key, Update};
+use super::driver::{EndpointTask, StatusReporter};
+use super::lost::PresenceChanges;
+use super::order::{EndpointKey, Update};
 use super::plane::Services;
-use super::state_machine::{End, Goal};
-use super::table::{Action, Table, Verdict, pod_of};
-use super::why::{Phase, Why};
-use crate::endpoint::refusals::Refusal;
+use super::state_machine::{StopMode, DesiredState};
+use super::table::{Action, AssignmentTable, PodStatus, pod_uid};
+use super::why::{Phase, PhaseReason};
+use crate::endpoint::refusals::EndpointRejection;
 use crate::endpoint::table::EndpointTable;
-use crate::endpoint::{Endpoint, EndpointSpec, Stage};
+use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 
 /// Actions of an update that are done before other tasks have their turn.
-const AT_ONCE: usize = 64;
+const ACTION_BATCH_SIZE: usize = 64;
 /// Commands that may wait; senders wait beyond it.
-const QUEUE: usize = 64;
+const COMMAND_CHANNEL_CAPACITY: usize = 64;
 
 /// The control service, as the rest of the program sees it. Cheap to clone.
 #[derive(Clone)]
-pub struct Control {
+pub struct ControlHandle {
     commands: mpsc::Sender<Command>,
-    lost: Arc<Lost>,
-    board: Arc<Board>,
+    presence: Arc<PresenceChanges>,
+    statuses: Arc<StatusQueue>,
     endpoints: Arc<EndpointTable>,
 }
 
@@ -39,34 +39,34 @@ enum Command {
     Shutdown(oneshot::Sender<()>),
 }
 
-impl Control {
+impl ControlHandle {
     /// Makes the service. The second value must be spawned on the control runtime; it runs until every [`Control`] is gone
     /// or [`Control::shutdown`] has ended.
-    pub fn new(means: Services) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (commands, queue) = mpsc::channel(QUEUE);
-        let board = Arc::new(Board::new(means.timing.status_gap));
-        let endpoints = Arc::clone(&means.table);
-        let control = Self { commands, lost: Arc::default(), board: Arc::clone(&board), endpoints };
-        let service = Service {
-            means,
-            board,
-            lost: Arc::clone(&control.lost),
-            table: Table::default(),
+    pub fn new(services: Services) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        let (commands, queue) = mpsc::channel(COMMAND_CHANNEL_CAPACITY);
+        let statuses = Arc::new(StatusQueue::new(services.timing.status_interval));
+        let endpoints = Arc::clone(&services.table);
+        let control = Self { commands, presence: Arc::default(), statuses: Arc::clone(&statuses), endpoints };
+        let service = ControlService {
+            services,
+            statuses,
+            presence: Arc::clone(&control.presence),
+            table: AssignmentTable::default(),
             running: HashMap::new(),
-            lives: JoinSet::new(),
+            tasks: JoinSet::new(),
             keys: HashMap::new(),
         };
         (control, service.run(queue))
     }
 
     /// Sets how many instances serve the endpoints, this one included. Each has its part of their caps and rates.
-    pub fn share_with(&self, live_slots: u32) {
-        self.endpoints.budget().share_with(live_slots);
+    pub fn set_live_slots(&self, live_slots: u32) {
+        self.endpoints.budget().set_live_slots(live_slots);
     }
 
     /// Tells operators why the source of endpoints cannot be followed; none: it can.
-    pub fn note_source(&self, problem: Option<String>) {
-        self.endpoints.refusals().note_source(problem);
+    pub fn set_source_error(&self, error: Option<String>) {
+        self.endpoints.rejections().set_source_error(error);
     }
 
     /// Applies an update; returns when the table holds it, not when the endpoints have followed.
@@ -79,12 +79,12 @@ impl Control {
 
     /// The presence connection of a guest ended. Any thread may call it; it never waits.
     pub fn presence_lost(&self, pod: &PodUid, generation: u64) {
-        self.lost.tell(Key { pod: pod.clone(), generation }, false);
+        self.presence.record(EndpointKey { pod: pod.clone(), generation }, false);
     }
 
     /// A guest that was lost has shown that it is the same boot. Any thread may call it; it never waits.
-    pub fn presence_back(&self, pod: &PodUid, generation: u64) {
-        self.lost.tell(Key { pod: pod.clone(), generation }, true);
+    pub fn presence_restored(&self, pod: &PodUid, generation: u64) {
+        self.presence.record(EndpointKey { pod: pod.clone(), generation }, true);
     }
 
     /// Drains every endpoint; returns when nothing is held any more.
@@ -97,32 +97,32 @@ impl Control {
 
     /// What waits to be told to novalet.
     #[must_use]
-    pub fn board(&self) -> &Arc<Board> {
-        &self.board
+    pub fn statuses(&self) -> &Arc<StatusQueue> {
+        &self.statuses
     }
 }
 
-struct Service {
-    means: Services,
-    board: Arc<Board>,
-    lost: Arc<Lost>,
-    table: Table,
-    running: HashMap<PodUid, Running>,
-    lives: JoinSet<Key>,
+struct ControlService {
+    services: Services,
+    statuses: Arc<StatusQueue>,
+    presence: Arc<PresenceChanges>,
+    table: AssignmentTable,
+    running: HashMap<PodUid, RunningEndpoint>,
+    tasks: JoinSet<EndpointKey>,
     /// The endpoint of each task, to know it when the task panics.
-    keys: HashMap<Id, Key>,
+    keys: HashMap<Id, EndpointKey>,
 }
 
 /// One endpoint, from its start until it is forgotten.
-struct Running {
+struct RunningEndpoint {
     endpoint: Arc<Endpoint>,
-    goal: watch::Sender<Goal>,
-    reporter: Arc<Reporter>,
+    desired: watch::Sender<DesiredState>,
+    reporter: Arc<StatusReporter>,
 }
 
-impl Service {
+impl ControlService {
     async fn run(mut self, mut queue: mpsc::Receiver<Command>) {
-        let lost = Arc::clone(&self.lost);
+        let presence = Arc::clone(&self.presence);
         loop {
             tokio::select! {
                 command = queue.recv() => match command {
@@ -137,52 +137,52 @@ impl Service {
                     }
                     None => return,
                 },
-                () = lost.news() => self.take_lost(),
-                Some(ended) = self.lives.join_next_with_id() => self.ended(ended),
+                () = presence.changed() => self.apply_presence_changes(),
+                Some(task_exit) = self.tasks.join_next_with_id() => self.task_exit(task_exit),
             }
         }
     }
 
     async fn apply(&mut self, update: Update) {
-        let update = delivery::checked(update, &self.means.sockets);
+        let update = delivery::check_update(update, &self.services.sockets);
         let is_snapshot = matches!(update, Update::Snapshot { .. });
-        let refusals = self.means.table.refusals();
+        let rejections = self.services.table.rejections();
         // Refusals of these pods are out of date: what is refused again is noted again.
         match &update {
-            Update::Snapshot { .. } => refusals.clear(),
-            Update::Upsert(row) => refusals.remove(pod_of(row)),
-            Update::Remove(key) => refusals.remove(key.pod.as_str()),
+            Update::Snapshot { .. } => rejections.clear(),
+            Update::Upsert(row) => rejections.remove(pod_uid(row)),
+            Update::Remove(key) => rejections.remove(key.pod.as_str()),
         }
         let mut actions = self.table.apply(update).into_iter();
-        self.act(actions.by_ref().take(AT_ONCE).collect());
+        self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
         // This thread also serves guests and operators: a snapshot of thousands of endpoints must not block it.
         while actions.len() > 0 {
             tokio::task::yield_now().await;
-            self.act(actions.by_ref().take(AT_ONCE).collect());
+            self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
         }
         if is_snapshot {
-            self.means.table.note_filled();
+            self.services.table.mark_synced();
             // The sender of a snapshot may know none of the statuses that were told before.
-            self.running.values().for_each(|running| running.reporter.repeat());
+            self.running.values().for_each(|running| running.reporter.resend());
         }
     }
 
-    fn take_lost(&mut self) {
-        for (key, is_there) in self.lost.take() {
-            let actions = if is_there { self.table.presence_back(&key) } else { self.table.presence_lost(&key) };
-            self.act(actions);
+    fn apply_presence_changes(&mut self) {
+        for (key, is_present) in self.presence.take() {
+            let actions = if is_present { self.table.presence_restored(&key) } else { self.table.presence_lost(&key) };
+            self.execute(actions);
         }
     }
 
     async fn drain_all(&mut self) {
         let actions = self.table.drain_all();
-        self.act(actions);
-        while let Some(ended) = self.lives.join_next_with_id().await {
-            self.ended(ended);
+        self.execute(actions);
+        while let Some(task_exit) = self.tasks.join_next_with_id().await {
+            self.task_exit(task_exit);
         }
     }
 
-    fn ended(&mut self, ended: Result<(Id, Key), JoinError>) {
+    fn task_exit(&mut self, ended: Result<(Id, EndpointKey), JoinError>) {
         let key = match ended {
             Ok((id, key)) => {
                 self.keys.remove(&id);
@@ -192,120 +192,120 @@ impl Service {
                 let Some(key) = self.keys.remove(&error.id()) else { return };
                 tracing::error!(endpoint = %key, %error, "the life of an endpoint ended by a fault; its connections are cut");
                 if let Some(running) = self.running.get(&key.pod) {
-                    running.endpoint.advance(Stage::Closed);
+                    running.endpoint.advance(EndpointStage::Closed);
                     running.endpoint.svid.clear();
                     running.reporter.report(
                         Phase::Drained,
-                        Why::Internal,
+                        PhaseReason::Internal,
                         "a fault of the supervisor ended this endpoint",
                     );
                 }
                 key
             }
         };
-        let actions = self.table.ended(&key);
-        self.act(actions);
+        let actions = self.table.on_task_exit(&key);
+        self.execute(actions);
     }
 
-    fn act(&mut self, actions: Vec<Action>) {
+    fn execute(&mut self, actions: Vec<Action>) {
         let mut starts = Vec::new();
         for action in actions {
-            if let Action::Start(order) = action {
-                starts.push(order);
+            if let Action::Start(spec) = action {
+                starts.push(spec);
                 continue;
             }
             self.start(std::mem::take(&mut starts));
             match action {
                 Action::Start(_) => {}
-                Action::Update(order) => self.update(order),
-                Action::Drain(key, why) => self.end(&key, End::Drain(why)),
-                Action::Close(key, why) => {
-                    self.end(&key, End::Cut(why));
+                Action::Update(spec) => self.update(spec),
+                Action::Drain(key, reason) => self.stop(&key, StopMode::Drain(reason)),
+                Action::Close(key, reason) => {
+                    self.stop(&key, StopMode::Abort(reason));
                     // A life that ended a moment ago hears nothing of it, and whoever asked waits for the end.
-                    if let Some(running) = self.running_as(&key) {
-                        running.reporter.repeat_end();
+                    if let Some(running) = self.get_running(&key) {
+                        running.reporter.resend_if_drained();
                     }
                 }
-                Action::Suspend(key) => self.change(&key, |goal| goal.suspended = true),
-                Action::Resume(key) => self.change(&key, |goal| goal.suspended = false),
-                Action::Repeat(key) => {
+                Action::Suspend(key) => self.modify(&key, |desired| desired.suspended = true),
+                Action::Resume(key) => self.modify(&key, |desired| desired.suspended = false),
+                Action::Resend(key) => {
                     if let Some(running) = self.running.get(&key.pod) {
-                        running.reporter.repeat();
+                        running.reporter.resend();
                     }
                 }
                 Action::Forget(pod) => {
-                    self.means.table.remove(&pod);
+                    self.services.table.remove(&pod);
                     self.running.remove(&pod);
                 }
-                Action::Report(verdict) => self.report(verdict),
+                Action::Report(status) => self.report(status),
             }
         }
         self.start(starts);
     }
 
-    fn start(&mut self, orders: Vec<EndpointSpec>) {
-        let budget = self.means.table.budget();
-        let endpoints: Vec<_> = orders.into_iter().map(|order| Endpoint::within(budget, order)).collect();
+    fn start(&mut self, specs: Vec<EndpointSpec>) {
+        let budget = self.services.table.budget();
+        let endpoints: Vec<_> = specs.into_iter().map(|spec| Endpoint::with_budget(budget, spec)).collect();
         if !endpoints.is_empty() {
-            self.means.table.insert_all(&endpoints);
+            self.services.table.insert_all(&endpoints);
         }
-        endpoints.into_iter().for_each(|endpoint| self.begin(endpoint));
+        endpoints.into_iter().for_each(|endpoint| self.spawn_task(endpoint));
     }
 
-    fn begin(&mut self, endpoint: Arc<Endpoint>) {
-        let order = endpoint.spec();
-        let key = Key::of(&order);
-        let reporter = Arc::new(Reporter::new(Arc::clone(&endpoint), Arc::clone(&self.board)));
-        let goal = Goal { order, end: None, suspended: false };
-        let (goal, receiver) = watch::channel(goal);
-        let life = EndpointTask {
+    fn spawn_task(&mut self, endpoint: Arc<Endpoint>) {
+        let spec = endpoint.spec();
+        let key = EndpointKey::from_spec(&spec);
+        let reporter = Arc::new(StatusReporter::new(Arc::clone(&endpoint), Arc::clone(&self.statuses)));
+        let desired = DesiredState { spec, stop: None, suspended: false };
+        let (desired, receiver) = watch::channel(desired);
+        let driver = EndpointTask {
             endpoint: Arc::clone(&endpoint),
-            means: self.means.clone(),
-            goal: receiver,
+            services: self.services.clone(),
+            desired: receiver,
             reporter: Arc::clone(&reporter),
-            lost: Arc::clone(&self.lost),
+            presence: Arc::clone(&self.presence),
         };
-        self.means.table.refusals().remove(key.pod.as_str());
-        let task = self.lives.spawn(life.run());
+        self.services.table.rejections().remove(key.pod.as_str());
+        let task = self.tasks.spawn(driver.run());
         self.keys.insert(task.id(), key.clone());
-        self.running.insert(key.pod, Running { endpoint, goal, reporter });
+        self.running.insert(key.pod, RunningEndpoint { endpoint, desired, reporter });
     }
 
-    fn update(&mut self, order: EndpointSpec) {
-        let key = Key::of(&order);
+    fn update(&mut self, spec: EndpointSpec) {
+        let key = EndpointKey::from_spec(&spec);
         let Some(running) = self.running.get(&key.pod) else { return };
-        running.endpoint.update(order);
-        let order = running.endpoint.spec();
-        self.change(&key, |goal| goal.order = order);
+        running.endpoint.update(spec);
+        let spec = running.endpoint.spec();
+        self.modify(&key, |desired| desired.spec = spec);
     }
 
-    fn end(&mut self, key: &Key, end: End) {
-        self.change(key, |goal| {
+    fn stop(&mut self, key: &EndpointKey, end: StopMode) {
+        self.modify(key, |desired| {
             // A cut is not taken back.
-            if !matches!(goal.end, Some(End::Cut(_))) {
-                goal.end = Some(end);
+            if !matches!(desired.stop, Some(StopMode::Abort(_))) {
+                desired.stop = Some(end);
             }
         });
     }
 
-    fn change(&mut self, key: &Key, change: impl FnOnce(&mut Goal)) {
-        if let Some(running) = self.running_as(key) {
-            running.goal.send_modify(change);
+    fn modify(&mut self, key: &EndpointKey, change: impl FnOnce(&mut DesiredState)) {
+        if let Some(running) = self.get_running(key) {
+            running.desired.send_modify(change);
         }
     }
 
-    fn running_as(&self, key: &Key) -> Option<&Running> {
+    fn get_running(&self, key: &EndpointKey) -> Option<&RunningEndpoint> {
         self.running.get(&key.pod).filter(|running| running.reporter.key() == key)
     }
 
-    fn report(&self, verdict: Verdict) {
-        let Verdict { pod, generation, phase, why, message } = verdict;
+    fn report(&self, status: PodStatus) {
+        let PodStatus { pod, generation, phase, reason, message } = status;
         if phase != Phase::Drained {
-            tracing::warn!(pod, generation, phase = phase.as_str(), reason = why.as_str(), message, "endpoint refused");
-            let (told, reason) = (phase.as_str(), why.as_str());
-            let refusal = Refusal { pod: pod.clone(), generation, phase: told, reason, message: message.clone() };
-            self.means.table.refusals().insert(refusal);
+            tracing::warn!(pod, generation, phase = phase.as_str(), reason = reason.as_str(), message, "endpoint refused");
+            let (phase_name, reason) = (phase.as_str(), reason.as_str());
+            let rejection = EndpointRejection { pod: pod.clone(), generation, phase: phase_name, reason, message: message.clone() };
+            self.services.table.rejections().insert(rejection);
         }
-        self.board.push(Status { pod, generation, phase, why, message, open_connections: 0 });
+        self.statuses.push(Status { pod, generation, phase, reason, message, open_connections: 0 });
     }
 }

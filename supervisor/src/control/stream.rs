@@ -21,11 +21,11 @@ pub enum StreamError {
 
 /// How far a stream is.
 #[derive(Debug, Default)]
-pub struct StreamRules {
+pub struct StreamValidator {
     last: Option<u64>,
 }
 
-impl StreamRules {
+impl StreamValidator {
     /// Checks the next update of the stream.
     ///
     /// # Errors
@@ -46,17 +46,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delta_before_the_snapshot_ends_the_stream() {
-        assert_eq!(StreamRules::default().check(1, false), Err(StreamError::NoSnapshot));
+    fn rejects_delta_before_snapshot() {
+        assert_eq!(StreamValidator::default().check(1, false), Err(StreamError::NoSnapshot));
     }
 
     #[test]
-    fn a_revision_that_does_not_grow_ends_the_stream() {
-        let mut rules = StreamRules::default();
-        rules.check(5, true).expect("the snapshot");
-        rules.check(6, false).expect("grows");
-        assert_eq!(rules.check(6, false), Err(StreamError::Revision { last: 6, got: 6 }));
-        assert_eq!(rules.check(4, true), Err(StreamError::Revision { last: 6, got: 4 }));
-        rules.check(9, true).expect("a second snapshot is a snapshot");
+    fn rejects_non_increasing_revision() {
+        let mut validator = StreamValidator::default();
+        validator.check(5, true).expect("the snapshot");
+        validator.check(6, false).expect("grows");
+        assert_eq!(validator.check(6, false), Err(StreamError::Revision { last: 6, got: 6 }));
+        assert_eq!(validator.check(4, true), Err(StreamError::Revision { last: 6, got: 4 }));
+        validator.check(9, true).expect("a second snapshot is a snapshot");
     }
 }

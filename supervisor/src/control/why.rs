@@ -53,9 +53,9 @@ impl Phase {
 
 /// Why an endpoint is in its phase: the `reason` of an acknowledgement and the metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Why {
+pub enum PhaseReason {
     /// Nothing is wrong.
-    Fine,
+    Normal,
     /// The pod uid is not valid.
     BadPodUid,
     /// The workload id is not valid.
@@ -97,7 +97,7 @@ pub enum Why {
     /// A port protocol that this build does not serve.
     UnsupportedProtocol,
     /// The app cannot be reached on its socket.
-    Socket(uds::Reason),
+    Socket(uds::UdsRejectReason),
     /// A limit that this build does not enforce.
     BadLimit,
     /// A feature of an endpoint that this build does not have.
@@ -111,11 +111,11 @@ pub enum Why {
     /// Another tenant has a workload of this id.
     WorkloadInUse,
     /// The update changes what only a new generation may change.
-    ChangedInPlace,
+    ImmutableField,
     /// The endpoint drains and cannot come back in this generation.
     DrainingAlready,
     /// READY cannot become PENDING again.
-    StateGoesBack,
+    InvalidTransition,
     /// The guest is not there yet.
     WaitingForBackend,
     /// The ports cannot be bound.
@@ -139,11 +139,11 @@ pub enum Why {
     /// The app has not answered yet, or does not any more: the reason of the last check.
     App(Reason),
     /// novalet has not said READY.
-    WaitingForOrder,
+    WaitingForReady,
     /// The guest's presence connection is lost.
     PresenceLost,
     /// novalet wants it drained.
-    Ordered,
+    Requested,
     /// A newer generation took its place.
     Superseded,
     /// The supervisor ends.
@@ -154,12 +154,12 @@ pub enum Why {
     Internal,
 }
 
-impl Why {
+impl PhaseReason {
     /// The label.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Fine => "",
+            Self::Normal => "",
             Self::BadPodUid => "bad_pod_uid",
             Self::BadWorkload => "bad_workload",
             Self::BadSpiffeId => "bad_spiffe_id",
@@ -187,9 +187,9 @@ impl Why {
             Self::IpInUse => "ip_in_use",
             Self::CidInUse => "cid_in_use",
             Self::WorkloadInUse => "workload_in_use",
-            Self::ChangedInPlace => "changed_in_place",
+            Self::ImmutableField => "changed_in_place",
             Self::DrainingAlready => "draining_already",
-            Self::StateGoesBack => "state_goes_back",
+            Self::InvalidTransition => "state_goes_back",
             Self::WaitingForBackend => "waiting_for_backend",
             Self::BindFailed => "bind_failed",
             Self::GuestSocketFailed => "guest_socket_failed",
@@ -201,9 +201,9 @@ impl Why {
             Self::WaitingForPolicy => "waiting_for_policy",
             Self::AuditUnavailable => "audit_unavailable",
             Self::App(reason) => reason.as_str(),
-            Self::WaitingForOrder => "waiting_for_order",
+            Self::WaitingForReady => "waiting_for_order",
             Self::PresenceLost => "presence_lost",
-            Self::Ordered => "ordered",
+            Self::Requested => "ordered",
             Self::Superseded => "superseded",
             Self::Shutdown => "shutdown",
             Self::DrainTimeout => "drain_timeout",
@@ -213,14 +213,14 @@ impl Why {
 
     /// Whether an operator should look at the endpoint: it does not serve as ordered, and nobody wanted it so.
     #[must_use]
-    pub fn is_trouble(self) -> bool {
-        use Why::{DrainTimeout, Fine, Ordered, Shutdown, Superseded, WaitingForOrder};
-        !matches!(self, Fine | WaitingForOrder | Ordered | Superseded | Shutdown | DrainTimeout)
+    pub fn needs_attention(self) -> bool {
+        use PhaseReason::{DrainTimeout, Normal, Requested, Shutdown, Superseded, WaitingForReady};
+        !matches!(self, Normal | WaitingForReady | Requested | Superseded | Shutdown | DrainTimeout)
     }
 
     /// Whether the endpoint is for another instance.
     #[must_use]
-    pub fn is_elsewhere(self) -> bool {
+    pub fn is_for_other_instance(self) -> bool {
         matches!(self, Self::DedicatedNotHere | Self::OnlyOneWorkload)
     }
 

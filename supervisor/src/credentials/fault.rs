@@ -2,7 +2,7 @@
 
 /// Why a request does not get its credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectionError {
     /// A placeholder of another credential, or in another place than its credential's.
     Placeholder,
     /// The declaration or the value is not what its form needs.
@@ -17,7 +17,7 @@ pub enum Fault {
     ChunkSignatures,
 }
 
-impl Fault {
+impl InjectionError {
     /// The finer reason in an audit record.
     #[must_use]
     pub fn as_str(self) -> &'static str {

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_daemon::file_watch::{Fingerprint, Versions, fingerprint, versions_in};
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::{Fingerprint, FileVersions, fingerprint, versions_in};
+use nova_daemon::part::Component;
 use nova_model::{Workload, is_plain_name};
 
-use super::value::{Value, ValueError};
-use super::{Absent, Credential, Source};
+use super::value::{CredentialValue, InvalidCredentialError};
+use super::{UnavailableReason, Credential, CredentialSource};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::{IdentitySource, read_secret};
 
@@ -25,10 +25,10 @@ const MAX_FILES: usize = 1_000;
 
 /// Why the folder cannot be looked at.
 #[derive(Debug, thiserror::Error)]
-pub enum SourceError {
+pub enum CredentialDirError {
     /// It cannot be read.
     #[error("the folder {} cannot be read; create it, or correct [credentials] dir", path.display())]
-    Folder {
+    Read {
         /// The folder.
         path: PathBuf,
         /// What the kernel says.
@@ -37,109 +37,109 @@ pub enum SourceError {
     },
     /// Too many files.
     #[error("the folder {} has more than {MAX_FILES} files", .0.display())]
-    TooMany(PathBuf),
+    TooManyFiles(PathBuf),
 }
 
-pub(super) struct Folder {
+pub(super) struct DirectorySource {
     dir: PathBuf,
-    held: ArcSwap<BTreeMap<String, Held>>,
+    entries: ArcSwap<BTreeMap<String, CachedFile>>,
 }
 
 #[derive(Clone)]
-struct Held {
+struct CachedFile {
     /// Fingerprint of the file when it was read.
-    mark: Fingerprint,
+    file_version: Fingerprint,
     credential: Arc<Credential>,
 }
 
-impl Folder {
+impl DirectorySource {
     /// Reads all files once.
-    pub(super) fn open(dir: PathBuf) -> Result<Self, SourceError> {
-        let folder = Self { dir, held: ArcSwap::default() };
-        let listed = folder.list()?;
+    pub(super) fn open(dir: PathBuf) -> Result<Self, CredentialDirError> {
+        let this = Self { dir, entries: ArcSwap::default() };
+        let listed = this.list()?;
         // Values that cannot be used are reported when the files are followed.
-        let _problems = folder.reread(&listed);
-        Ok(folder)
+        let _errors = this.reread(&listed);
+        Ok(this)
     }
 
     /// The files in the folder, by name.
-    fn list(&self) -> Result<BTreeMap<String, Fingerprint>, SourceError> {
-        let failed = |source| SourceError::Folder { path: self.dir.clone(), source };
-        let mut found = BTreeMap::new();
-        for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
-            let name = entry.map_err(failed)?.file_name();
+    fn list(&self) -> Result<BTreeMap<String, Fingerprint>, CredentialDirError> {
+        let read_error = |source| CredentialDirError::Read { path: self.dir.clone(), source };
+        let mut files = BTreeMap::new();
+        for entry in std::fs::read_dir(&self.dir).map_err(read_error)? {
+            let name = entry.map_err(read_error)?.file_name();
             // No rule can write such a name, so the file is no credential.
             let Some(name) = name.to_str().filter(|name| is_plain_name(name)) else { continue };
-            found.extend(fingerprint(&self.dir.join(name)).map(|mark| (name.to_owned(), mark)));
-            if found.len() > MAX_FILES {
-                return Err(SourceError::TooMany(self.dir.clone()));
+            files.extend(fingerprint(&self.dir.join(name)).map(|file_version| (name.to_owned(), file_version)));
+            if files.len() > MAX_FILES {
+                return Err(CredentialDirError::TooManyFiles(self.dir.clone()));
             }
         }
-        Ok(found)
+        Ok(files)
     }
 
     /// Reads new and changed files, and returns the problems. If a file cannot be used, its old value stays in force.
-    fn reread(&self, now: &BTreeMap<String, Fingerprint>) -> Vec<String> {
-        let (old, mut next, mut problems) = (self.held.load_full(), BTreeMap::new(), Vec::new());
-        for (name, mark) in now {
-            let known = old.get(name);
-            if let Some(known) = known.filter(|known| known.mark == *mark) {
-                next.insert(name.clone(), known.clone());
+    fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<String> {
+        let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
+        for (name, file_version) in files {
+            let cached = old.get(name);
+            if let Some(cached) = cached.filter(|cached| cached.file_version == *file_version) {
+                next.insert(name.clone(), cached.clone());
                 continue;
             }
-            match (self.read(name), known) {
+            match (self.read(name), cached) {
                 // When the whole folder is swapped, the fingerprint changes even if the value is the same.
-                (Ok(value), known) => {
-                    let credential = Credential::new(name, value, known.map(|known| &*known.credential));
-                    next.insert(name.clone(), Held { mark: *mark, credential: Arc::new(credential) });
+                (Ok(value), cached) => {
+                    let credential = Credential::new(name, value, cached.map(|cached| &*cached.credential));
+                    next.insert(name.clone(), CachedFile { file_version: *file_version, credential: Arc::new(credential) });
                 }
-                (Err(error), known) => {
-                    let stays = if known.is_some() { "the old value stays in force" } else { "it cannot be used" };
-                    problems.push(format!("credential {name}: {stays}: {error}"));
-                    next.extend(known.map(|known| (name.clone(), known.clone())));
+                (Err(error), cached) => {
+                    let outcome = if cached.is_some() { "the old value stays in force" } else { "it cannot be used" };
+                    errors.push(format!("credential {name}: {outcome}: {error}"));
+                    next.extend(cached.map(|cached| (name.clone(), cached.clone())));
                 }
             }
         }
-        self.held.store(Arc::new(next));
-        problems
+        self.entries.store(Arc::new(next));
+        errors
     }
 
     /// Reads one value. Errors quote nothing of it.
-    fn read(&self, name: &str) -> Result<Value, ValueError> {
-        Value::parse(&read_secret(&self.dir.join(name))?)
+    fn read(&self, name: &str) -> Result<CredentialValue, InvalidCredentialError> {
+        CredentialValue::parse(&read_secret(&self.dir.join(name))?)
     }
 }
 
-impl Source for Folder {
-    fn get(&self, _workload: &Workload, name: &str) -> Result<Arc<Credential>, Absent> {
-        self.held.load().get(name).map(|held| Arc::clone(&held.credential)).ok_or(Absent::Missing)
+impl CredentialSource for DirectorySource {
+    fn get(&self, _workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
+        self.entries.load().get(name).map(|entry| Arc::clone(&entry.credential)).ok_or(UnavailableReason::Missing)
     }
 
-    fn answered<'a>(&'a self, _workload: &'a Workload, _names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+    fn wait_for_fetch<'a>(&'a self, _workload: &'a Workload, _names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
         ready(()).boxed()
     }
 
-    fn held(&self) -> Vec<Arc<Credential>> {
-        self.held.load().values().map(|held| Arc::clone(&held.credential)).collect()
+    fn cached(&self) -> Vec<Arc<Credential>> {
+        self.entries.load().values().map(|entry| Arc::clone(&entry.credential)).collect()
     }
 
-    fn follow(self: Arc<Self>, _: Arc<EndpointTable>, _: Arc<dyn IdentitySource>) -> BoxFuture<'static, ()> {
+    fn run_refresh(self: Arc<Self>, _: Arc<EndpointTable>, _: Arc<dyn IdentitySource>) -> BoxFuture<'static, ()> {
         ready(()).boxed()
     }
 }
 
-impl Part for Folder {
+impl Component for DirectorySource {
     fn name(&self) -> String {
         "files of credentials".to_owned()
     }
 
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         versions_in(&self.dir)
     }
 
     fn reload(&self) -> Result<(), String> {
         let listed = self.list().map_err(|error| format!("{error}; the credentials of before stay in force"))?;
-        let problems = self.reread(&listed);
-        if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+        let errors = self.reread(&listed);
+        if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
     }
 }

@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use nova_daemon::file_watch::Versions;
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::FileVersions;
+use nova_daemon::part::Component;
 use nova_model::Workload;
 
 use crate::config::CredentialConfig;
@@ -33,33 +33,33 @@ use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 
-pub use self::echo::{Said, Search, Secret};
-pub use self::fault::Fault;
-use self::folder::Folder;
-pub use self::folder::SourceError;
-pub use self::forms::{Body, Injection};
-pub use self::placeholder::{PREFIX, first_name, is_in_head};
-pub use self::value::{Value, ValueError};
-use self::vault::Vault;
+pub use self::echo::{EchoError, EchoScanner, Secret};
+pub use self::fault::InjectionError;
+use self::folder::DirectorySource;
+pub use self::folder::CredentialDirError;
+pub use self::forms::{BodyAction, Injection};
+pub use self::placeholder::{PREFIX, first_name, find_in_head};
+pub use self::value::{CredentialValue, InvalidCredentialError};
+use self::vault::VaultSource;
 
 /// A slow store must not keep a workload from all that needs no credential.
-const FIRST_ANSWERS: Duration = Duration::from_secs(2);
+const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The version of the next new value.
-static VERSIONS: AtomicU64 = AtomicU64::new(1);
+static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
 
 /// A credential of this node.
 pub struct Credential {
     name: String,
     version: u64,
-    value: Value,
+    value: CredentialValue,
 }
 
 impl Credential {
     /// `value`, which took the place of `before`.
-    fn new(name: &str, value: Value, before: Option<&Self>) -> Self {
-        let same = before.filter(|before| before.value == value).map(Self::version);
-        let version = same.unwrap_or_else(|| VERSIONS.fetch_add(1, Ordering::Relaxed));
+    fn new(name: &str, value: CredentialValue, previous: Option<&Self>) -> Self {
+        let unchanged_version = previous.filter(|previous| previous.value == value).map(Self::version);
+        let version = unchanged_version.unwrap_or_else(|| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
         Self { name: name.to_owned(), version, value }
     }
 
@@ -79,14 +79,14 @@ impl Credential {
     ///
     /// # Errors
     /// As for a file.
-    pub fn parse(name: &str, file: &[u8]) -> Result<Self, ValueError> {
-        Ok(Self { name: name.to_owned(), version: 0, value: Value::parse(file)? })
+    pub fn parse(name: &str, file: &[u8]) -> Result<Self, InvalidCredentialError> {
+        Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)? })
     }
 }
 
 /// Why there is no value for a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Absent {
+pub enum UnavailableReason {
     /// Its source has none that can be used.
     Missing,
     /// Its source has not answered yet, or for so long that the last value does not count any more.
@@ -94,18 +94,18 @@ pub enum Absent {
 }
 
 /// Where values come from.
-trait Source: Part {
+trait CredentialSource: Component {
     /// The credential of this name for `workload`, as it is now.
-    fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, Absent>;
+    fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason>;
 
     /// Waits until it is known of each of these whether there is a value, or until the source is away.
-    fn answered<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()>;
+    fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()>;
 
     /// All values that are in memory.
-    fn held(&self) -> Vec<Arc<Credential>>;
+    fn cached(&self) -> Vec<Arc<Credential>>;
 
     /// Keeps the values of what `endpoints` list fresh, for ever. Files are followed as those of a part.
-    fn follow(
+    fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
         identity: Arc<dyn IdentitySource>,
@@ -114,18 +114,18 @@ trait Source: Part {
 
 /// The credentials of this node.
 #[derive(Default)]
-pub struct Credentials(Option<Arc<dyn Source>>);
+pub struct Credentials(Option<Arc<dyn CredentialSource>>);
 
 impl Credentials {
     /// Opens the source. Files are read now; a value that cannot be used is a warning, and its credential is missing.
     ///
     /// # Errors
     /// When the source cannot be read at all.
-    pub fn open(config: Option<&CredentialConfig>) -> Result<Self, SourceError> {
-        let source: Option<Arc<dyn Source>> = match config {
+    pub fn open(config: Option<&CredentialConfig>) -> Result<Self, CredentialDirError> {
+        let source: Option<Arc<dyn CredentialSource>> = match config {
             None => None,
-            Some(CredentialConfig::Files { dir }) => Some(Arc::new(Folder::open(dir.clone())?)),
-            Some(CredentialConfig::Vault(config)) => Some(Arc::new(Vault::new(config.clone()))),
+            Some(CredentialConfig::Files { dir }) => Some(Arc::new(DirectorySource::open(dir.clone())?)),
+            Some(CredentialConfig::Vault(config)) => Some(Arc::new(VaultSource::new(config.clone()))),
         };
         Ok(Self(source))
     }
@@ -134,46 +134,46 @@ impl Credentials {
     ///
     /// # Errors
     /// Why there is none.
-    pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, Absent> {
-        self.0.as_ref().ok_or(Absent::Missing)?.get(workload, name)
+    pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
+        self.0.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
     }
 
     /// Whether something that `endpoint` lists is [`Absent::Stale`].
     #[must_use]
     pub fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
-        endpoint.credentials.iter().any(|name| matches!(self.get(&endpoint.workload, name), Err(Absent::Stale)))
+        endpoint.credentials.iter().any(|name| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale)))
     }
 
     /// Waits a moment for the first answers about what `endpoint` lists: the first calls of its app would be refused before.
-    pub async fn answered(&self, endpoint: &EndpointSpec) {
+    pub async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
         let Some(source) = &self.0 else { return };
-        let answered = source.answered(&endpoint.workload, &endpoint.credentials);
-        let _late = tokio::time::timeout(FIRST_ANSWERS, answered).await;
+        let fetched = source.wait_for_fetch(&endpoint.workload, &endpoint.credentials);
+        let _timed_out = tokio::time::timeout(INITIAL_FETCH_TIMEOUT, fetched).await;
     }
 
     /// Keeps values fresh that are not in files, for ever. `identity` says who asks for them.
-    pub async fn follow(self: Arc<Self>, endpoints: Arc<EndpointTable>, identity: Arc<dyn IdentitySource>) {
+    pub async fn run_refresh(self: Arc<Self>, endpoints: Arc<EndpointTable>, identity: Arc<dyn IdentitySource>) {
         if let Some(source) = &self.0 {
-            Arc::clone(source).follow(endpoints, identity).await;
+            Arc::clone(source).run_refresh(endpoints, identity).await;
         }
     }
 }
 
-impl Part for Credentials {
+impl Component for Credentials {
     fn name(&self) -> String {
         "[credentials]".to_owned()
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let Some(source) = &self.0 else { return Vec::new() };
-        let unlocked = source.held().iter().filter(|credential| !credential.value.is_locked()).count();
+        let unlocked = source.cached().iter().filter(|credential| !credential.value.is_locked()).count();
         let remedy = "raise the limit of locked memory (LimitMEMLOCK)";
         let warning = (unlocked > 0).then(|| format!("{unlocked} credentials may be swapped to disk: {remedy}"));
         source.warnings(now).into_iter().chain(warning).collect()
     }
 
-    fn files(&self) -> Versions {
-        self.0.as_ref().map(|source| source.files()).unwrap_or_default()
+    fn watched_files(&self) -> FileVersions {
+        self.0.as_ref().map(|source| source.watched_files()).unwrap_or_default()
     }
 
     fn reload(&self) -> Result<(), String> {

@@ -23,89 +23,89 @@ static FINDER: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Find
 #[must_use]
 pub fn first_name(text: &[u8]) -> Option<&str> {
     let start = FINDER.find(text)? + PREFIX.len();
-    let is_letter = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || *byte == b'-';
-    let len = text[start..].iter().take_while(|byte| is_letter(byte)).count();
+    let is_name_char = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || *byte == b'-';
+    let len = text[start..].iter().take_while(|byte| is_name_char(byte)).count();
     std::str::from_utf8(&text[start..start + len]).ok()
 }
 
 /// The text would exceed its size limit with the placeholders replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TooLong;
+pub(super) struct TooLongError;
 
 /// Returns whether `text` contains a placeholder for a credential other than `name`.
 pub(super) fn has_foreign(text: &[u8], name: &str) -> bool {
-    FINDER.find_iter(text).any(|at| first_name(&text[at..]) != Some(name))
+    FINDER.find_iter(text).any(|offset| first_name(&text[offset..]) != Some(name))
 }
 
 /// Replaces the placeholders for `name` with `value`, and returns `None` if there are none. A value may be much longer
 /// than its placeholder, so the length is checked against `limit` before allocating.
-pub(super) fn replaced(
+pub(super) fn substitute(
     text: &[u8],
     name: &str,
     value: &[u8],
     limit: usize,
-) -> Result<Option<Zeroizing<Vec<u8>>>, TooLong> {
+) -> Result<Option<Zeroizing<Vec<u8>>>, TooLongError> {
     let width = PREFIX.len() + name.len();
-    let own = || {
+    let offsets = || {
         // A name that ends in `nova` overlaps a prefix that follows it.
         let mut end = 0;
-        FINDER.find_iter(text).filter(move |&at| {
-            let is_own = at >= end && first_name(&text[at..]) == Some(name);
-            end = if is_own { at + width } else { end };
-            is_own
+        FINDER.find_iter(text).filter(move |&offset| {
+            let is_match = offset >= end && first_name(&text[offset..]) == Some(name);
+            end = if is_match { offset + width } else { end };
+            is_match
         })
     };
-    let count = own().count();
+    let count = offsets().count();
     if count == 0 {
         return Ok(None);
     }
     let length = text.len() - count * width + count * value.len();
     if length > limit {
-        return Err(TooLong);
+        return Err(TooLongError);
     }
     // One allocation: a buffer that grows would leave copies of the value behind.
-    let mut filled = Zeroizing::new(Vec::with_capacity(length));
+    let mut output = Zeroizing::new(Vec::with_capacity(length));
     let mut copied = 0;
-    for at in own() {
-        filled.extend_from_slice(&text[copied..at]);
-        filled.extend_from_slice(value);
-        copied = at + width;
+    for offset in offsets() {
+        output.extend_from_slice(&text[copied..offset]);
+        output.extend_from_slice(value);
+        copied = offset + width;
     }
-    filled.extend_from_slice(&text[copied..]);
-    Ok(Some(filled))
+    output.extend_from_slice(&text[copied..]);
+    Ok(Some(output))
 }
 
 /// The name in the first placeholder of a head: in a field, in Basic credentials, or in the target, escaped or not.
 #[must_use]
-pub fn is_in_head(head: &Parts) -> Option<String> {
-    in_headers(&head.headers).or_else(|| {
+pub fn find_in_head(head: &Parts) -> Option<String> {
+    find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());
-        found(target.as_bytes()).or_else(|| target.contains('%').then(|| found(&unescaped(target.as_bytes())))?)
+        find_name(target.as_bytes()).or_else(|| target.contains('%').then(|| find_name(&percent_decode(target.as_bytes())))?)
     })
 }
 
 /// The name in the first placeholder of header fields.
-pub(super) fn in_headers(headers: &HeaderMap) -> Option<String> {
-    headers.iter().find_map(|(name, value)| in_field(name, value))
+pub(super) fn find_in_headers(headers: &HeaderMap) -> Option<String> {
+    headers.iter().find_map(|(name, value)| find_in_header(name, value))
 }
 
-fn in_field(name: &HeaderName, value: &HeaderValue) -> Option<String> {
-    found(value.as_bytes()).or_else(|| found(&basic(name, value)?))
+fn find_in_header(name: &HeaderName, value: &HeaderValue) -> Option<String> {
+    find_name(value.as_bytes()).or_else(|| find_name(&decode_basic(name, value)?))
 }
 
-fn found(text: &[u8]) -> Option<String> {
+fn find_name(text: &[u8]) -> Option<String> {
     first_name(text).map(str::to_owned)
 }
 
 /// What stands in `Authorization: Basic`, decoded.
-pub(super) fn basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec<u8>> {
+pub(super) fn decode_basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec<u8>> {
     let (scheme, encoded) = value.as_bytes().split_at_checked("Basic ".len())?;
     let is_basic = name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"Basic ");
     is_basic.then(|| STANDARD.decode(encoded.trim_ascii()).ok()).flatten()
 }
 
 /// Escapes decoded once; what is no escape stays.
-pub(super) fn unescaped(text: &[u8]) -> Vec<u8> {
+pub(super) fn percent_decode(text: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {
@@ -122,42 +122,42 @@ mod tests {
 
     use super::*;
 
-    fn all(text: &str) -> Result<Option<String>, TooLong> {
-        replaced(text.as_bytes(), "key", b"S3CRET", 1024)
-            .map(|filled| filled.map(|text| String::from_utf8_lossy(&text).into_owned()))
+    fn substitute_key(text: &str) -> Result<Option<String>, TooLongError> {
+        substitute(text.as_bytes(), "key", b"S3CRET", 1024)
+            .map(|output| output.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
     #[test]
-    fn only_whole_placeholders_of_its_own_name_are_replaced() {
-        assert_eq!(all("a nova_credential_key, nova_credential_key"), Ok(Some("a S3CRET, S3CRET".to_owned())));
-        assert_eq!(all("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
-        assert_eq!(all("nothing here"), Ok(None));
-        let overlapping = replaced(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
+    fn replaces_only_exact_name() {
+        assert_eq!(substitute_key("a nova_credential_key, nova_credential_key"), Ok(Some("a S3CRET, S3CRET".to_owned())));
+        assert_eq!(substitute_key("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
+        assert_eq!(substitute_key("nothing here"), Ok(None));
+        let overlapping = substitute(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
         assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
         for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
-            assert_eq!(all(&format!("nova_credential_key {foreign}")), Ok(Some(format!("S3CRET {foreign}"))));
+            assert_eq!(substitute_key(&format!("nova_credential_key {foreign}")), Ok(Some(format!("S3CRET {foreign}"))));
             assert!(has_foreign(foreign.as_bytes(), "key"), "{foreign}");
         }
     }
 
     #[test]
-    fn what_would_be_longer_than_it_may_become_is_not_filled() {
+    fn enforces_length_limit() {
         let text = "nova_credential_key x ".repeat(100);
-        let becomes = 100 * (7 + " x ".len());
-        let fill =
-            |most| replaced(text.as_bytes(), "key", b"1234567", most).map(|filled| filled.map(|filled| filled.len()));
-        assert_eq!(fill(becomes), Ok(Some(becomes)));
-        assert_eq!(fill(becomes - 1), Err(TooLong));
-        assert_eq!(replaced(b"nothing to fill", "key", b"1234567", 0), Ok(None), "it is as long as it was");
+        let expected_len = 100 * (7 + " x ".len());
+        let output_len =
+            |limit| substitute(text.as_bytes(), "key", b"1234567", limit).map(|output| output.map(|output| output.len()));
+        assert_eq!(output_len(expected_len), Ok(Some(expected_len)));
+        assert_eq!(output_len(expected_len - 1), Err(TooLongError));
+        assert_eq!(substitute(b"nothing to fill", "key", b"1234567", 0), Ok(None), "it is as long as it was");
     }
 
     proptest! {
         #[test]
         fn fuzz_smoke_replacement_changes_nothing_else(text in "([a-z_ -]|nova_credential_(key)?){0,12}") {
-            let once = replaced(text.as_bytes(), "key", b"\x01", 1024);
-            if let Ok(Some(filled)) = once {
-                let shown = String::from_utf8_lossy(&filled).replace('\u{1}', "nova_credential_key");
-                prop_assert_eq!(shown, text);
+            let result = substitute(text.as_bytes(), "key", b"\x01", 1024);
+            if let Ok(Some(output)) = result {
+                let restored = String::from_utf8_lossy(&output).replace('\u{1}', "nova_credential_key");
+                prop_assert_eq!(restored, text);
             }
         }
     }

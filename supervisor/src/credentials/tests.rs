@@ -8,10 +8,10 @@ use super::*;
 use crate::endpoint::table::tests::endpoint;
 
 fn write(path: &Path, text: &str, mode: u32) {
-    let beside = path.with_extension("new");
-    fs::write(&beside, text).expect("written");
-    fs::set_permissions(&beside, fs::Permissions::from_mode(mode)).expect("allowed");
-    fs::rename(&beside, path).expect("renamed");
+    let temp = path.with_extension("new");
+    fs::write(&temp, text).expect("written");
+    fs::set_permissions(&temp, fs::Permissions::from_mode(mode)).expect("allowed");
+    fs::rename(&temp, path).expect("renamed");
 }
 
 fn open(dir: &Path) -> Credentials {
@@ -19,7 +19,7 @@ fn open(dir: &Path) -> Credentials {
 }
 
 /// Reads what has changed, and says what is wrong with it.
-fn look(credentials: &Credentials) -> String {
+fn reload(credentials: &Credentials) -> String {
     credentials.reload().err().unwrap_or_default()
 }
 
@@ -28,11 +28,11 @@ fn get(credentials: &Credentials, name: &str) -> Option<Arc<Credential>> {
 }
 
 fn text(credentials: &Credentials, name: &str) -> Option<String> {
-    get(credentials, name).and_then(|held| held.value.text().map(|text| String::from_utf8_lossy(text).into_owned()))
+    get(credentials, name).and_then(|credential| credential.value.text().map(|text| String::from_utf8_lossy(text).into_owned()))
 }
 
 #[test]
-fn a_file_that_others_may_read_is_not_used_and_the_operator_is_told() {
+fn skips_and_reports_unsafe_files() {
     let dir = tempfile::tempdir().expect("a folder");
     write(&dir.path().join("open"), "hunter2", 0o644);
     write(&dir.path().join("good"), "s3cr3t", 0o400);
@@ -42,17 +42,17 @@ fn a_file_that_others_may_read_is_not_used_and_the_operator_is_told() {
     let credentials = open(dir.path());
     assert_eq!(text(&credentials, "good").as_deref(), Some("s3cr3t"));
     assert!(["open", "folder", "pipe", "Not_A_Name"].iter().all(|name| get(&credentials, name).is_none()));
-    let warnings = look(&credentials);
+    let warnings = reload(&credentials);
     assert!(warnings.contains("credential open: it cannot be used") && warnings.contains("0644"), "{warnings}");
     assert!(!warnings.contains("hunter2"));
     assert!(Credentials::open(Some(&CredentialConfig::Files { dir: dir.path().join("none") })).is_err());
 }
 
 #[test]
-fn a_changed_value_has_another_version_and_an_unchanged_one_keeps_its_own() {
+fn version_changes_only_with_value() {
     let dir = tempfile::tempdir().expect("a folder");
     // As Kubernetes mounts a secret: links over `..data`, which is swapped as a whole.
-    let put = |number: u32, value: &str| {
+    let publish = |number: u32, value: &str| {
         let data = dir.path().join(format!("..{number}"));
         fs::create_dir(&data).expect("made");
         write(&data.join("key"), value, 0o400);
@@ -60,23 +60,23 @@ fn a_changed_value_has_another_version_and_an_unchanged_one_keeps_its_own() {
         symlink(&data, dir.path().join("..new")).expect("linked");
         fs::rename(dir.path().join("..new"), dir.path().join("..data")).expect("swapped");
     };
-    put(1, "one");
+    publish(1, "one");
     for name in ["key", "same"] {
         symlink(format!("..data/{name}"), dir.path().join(name)).expect("linked");
     }
     let credentials = open(dir.path());
     let version = |name: &str| get(&credentials, name).expect("held").version();
     let (key, same) = (version("key"), version("same"));
-    put(2, "two");
-    assert_eq!(look(&credentials), "");
+    publish(2, "two");
+    assert_eq!(reload(&credentials), "");
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
     assert!(version("key") > key && version("same") == same);
     // What cannot be used changes nothing, what is gone is gone.
-    put(3, "a\nb");
-    let told = look(&credentials);
+    publish(3, "a\nb");
+    let error = reload(&credentials);
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
-    assert!(told.contains("the old value stays in force"), "{told}");
+    assert!(error.contains("the old value stays in force"), "{error}");
     fs::remove_file(dir.path().join("key")).expect("removed");
-    assert_eq!(look(&credentials), "");
+    assert_eq!(reload(&credentials), "");
     assert!(get(&credentials, "key").is_none());
 }

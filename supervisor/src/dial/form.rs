@@ -7,9 +7,9 @@ use hyper::body::Body;
 use crate::reason::Reason;
 
 /// HTTP/1.1: the destination stands in Host, and the target is path and query.
-pub(super) fn http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
-    let is_overlooked = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(request.method());
-    if is_overlooked && !request.body().is_end_stream() {
+pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
+    let may_ignore_body = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(request.method());
+    if may_ignore_body && !request.body().is_end_stream() {
         // A server that ignores the body of such a request takes it for the next request, unless the connection ends.
         request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         if request.body().size_hint().exact().is_none() {
@@ -17,7 +17,7 @@ pub(super) fn http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
             request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
     }
-    tell_length(request);
+    set_content_length(request);
     let Some(authority) = request.uri().authority() else { return Ok(()) };
     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| Reason::BadDestination)?;
     let target = request.uri().path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
@@ -28,7 +28,7 @@ pub(super) fn http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
 }
 
 /// HTTP/2: the destination stands in the target, and there is no Host.
-pub(super) fn http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Result<(), Reason> {
+pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Result<(), Reason> {
     if !request.uri().path_and_query().is_none_or(|target| target.as_str().is_ascii()) {
         // Only a gate can write such a target back as it came, and HTTP/2 has none.
         return Err(Reason::BadPath);
@@ -37,7 +37,7 @@ pub(super) fn http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Resul
     if let Some(host) = request.headers_mut().remove(header::HOST) {
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }
-    tell_length(request);
+    set_content_length(request);
     // Set by an earlier try over HTTP/1.1, where they frame the message.
     request.headers_mut().remove(header::CONNECTION);
     request.headers_mut().remove(header::TRANSFER_ENCODING);
@@ -49,13 +49,13 @@ pub(super) fn http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Resul
 
 /// Announces the length of a body if it is known and the sender has not announced it. A length of 0 is announced only
 /// for methods that usually have a body: some servers want to be told (411).
-fn tell_length<B: Body>(request: &mut Request<B>) {
-    let is_usual = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
+fn set_content_length<B: Body>(request: &mut Request<B>) {
+    let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
     let headers = request.headers();
     if headers.contains_key(header::CONTENT_LENGTH) || headers.contains_key(header::TRANSFER_ENCODING) {
         return;
     }
-    if let Some(length) = request.body().size_hint().exact().filter(|length| *length > 0 || is_usual) {
+    if let Some(length) = request.body().size_hint().exact().filter(|length| *length > 0 || expects_body) {
         request.headers_mut().insert(header::CONTENT_LENGTH, length.into());
     }
 }
@@ -65,27 +65,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_the_same_after_a_way_there_and_back() {
-        let origin = || {
+    fn round_trips_between_versions() {
+        let original = || {
             let request = Request::get("/a%20b?c=d").header(header::HOST, "api.test:9443").header("x", "y");
             request.body(String::new()).expect("a request")
         };
-        let mut request = origin();
-        http2(&mut request, &Scheme::HTTPS).expect("a form of HTTP/2");
+        let mut request = original();
+        to_http2(&mut request, &Scheme::HTTPS).expect("a form of HTTP/2");
         assert_eq!(request.uri().to_string(), "https://api.test:9443/a%20b?c=d");
         assert!(request.version() == Version::HTTP_2 && !request.headers().contains_key(header::HOST));
-        http1(&mut request).expect("a form of HTTP/1.1");
-        assert_eq!((request.uri(), request.headers()), (origin().uri(), origin().headers()));
+        to_http1(&mut request).expect("a form of HTTP/1.1");
+        assert_eq!((request.uri(), request.headers()), (original().uri(), original().headers()));
         assert_eq!(request.version(), Version::HTTP_11);
-        http1(&mut request).expect("nothing to do");
-        assert_eq!(request.headers(), origin().headers());
+        to_http1(&mut request).expect("nothing to do");
+        assert_eq!(request.headers(), original().headers());
     }
 
     #[test]
-    fn a_host_that_is_none_goes_nowhere() {
+    fn rejects_invalid_or_missing_host() {
         let mut request = Request::get("/").header(header::HOST, "a b").body(String::new()).expect("a request");
-        assert_eq!(http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
+        assert_eq!(to_http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
         let mut request = Request::get("/").body(String::new()).expect("a request");
-        assert_eq!(http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
+        assert_eq!(to_http2(&mut request, &Scheme::HTTP), Err(Reason::BadDestination));
     }
 }

@@ -11,19 +11,19 @@ use futures_util::stream::FuturesUnordered;
 use super::DialFailure;
 
 /// The delay that RFC 8305 recommends.
-const NEXT_ATTEMPT: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Puts a list in another order each time, by chance.
 pub(super) fn shuffle<T>(list: &mut [T]) {
-    let (chance, mut place) = (RandomState::new(), 0_usize);
+    let (hasher, mut index) = (RandomState::new(), 0_usize);
     list.sort_by_cached_key(|_| {
-        place += 1;
-        chance.hash_one(place)
+        index += 1;
+        hasher.hash_one(index)
     });
 }
 
 /// Families in turn, IPv6 first; the order within a family stays.
-pub(super) fn in_turn(addresses: &[IpAddr]) -> Vec<IpAddr> {
+pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
     let (mut v6, mut v4): (Vec<_>, Vec<_>) = addresses.iter().copied().partition(IpAddr::is_ipv6);
     v6.reverse();
     v4.reverse();
@@ -43,31 +43,31 @@ pub(super) async fn race<T>(
     addresses: &mut Vec<SocketAddr>,
     connect: impl AsyncFn(SocketAddr) -> Result<T, DialFailure>,
 ) -> Result<(T, SocketAddr), DialFailure> {
-    let waiting = std::mem::take(addresses);
-    let mut waiting = waiting.into_iter();
-    let mut running = FuturesUnordered::new();
-    let mut last = DialFailure::new(crate::reason::Reason::ResolveFailed);
+    let pending = std::mem::take(addresses);
+    let mut pending = pending.into_iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut last_error = DialFailure::new(crate::reason::Reason::ResolveFailed);
     loop {
-        if let Some(addr) = waiting.next() {
+        if let Some(addr) = pending.next() {
             addresses.push(addr);
             let connect = &connect;
-            running.push(async move { (addr, connect(addr).await) });
+            attempts.push(async move { (addr, connect(addr).await) });
         }
         tokio::select! {
-            ended = running.next() => match ended {
-                None => return Err(last),
+            finished = attempts.next() => match finished {
+                None => return Err(last_error),
                 Some((addr, result)) => {
                     addresses.retain(|other| *other != addr);
                     match result {
                         Ok(connection) => {
-                            addresses.extend(waiting);
+                            addresses.extend(pending);
                             return Ok((connection, addr));
                         }
-                        Err(failure) => last = failure,
+                        Err(failure) => last_error = failure,
                     }
                 }
             },
-            () = tokio::time::sleep(NEXT_ATTEMPT), if waiting.len() > 0 => {}
+            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if pending.len() > 0 => {}
         }
     }
 }
@@ -95,44 +95,44 @@ mod tests {
     }
 
     #[test]
-    fn families_take_turns_and_ipv6_is_first() {
+    fn interleaves_families_ipv6_first() {
         let all = ["1.1.1.1", "1.1.1.2", "1.1.1.3", "2606::1", "2606::2"].map(|text| text.parse().expect("an address"));
-        let ordered: Vec<_> = in_turn(&all).iter().map(ToString::to_string).collect();
+        let ordered: Vec<_> = interleave_families(&all).iter().map(ToString::to_string).collect();
         assert_eq!(ordered, ["2606::1", "1.1.1.1", "2606::2", "1.1.1.2", "1.1.1.3"]);
     }
 
     #[test]
-    fn an_address_that_says_nothing_costs_a_quarter_of_a_second_and_not_its_deadline() {
-        let mut left = addresses(&["2606::1", "1.1.1.1", "1.1.1.2"]);
-        let (won, waited) = run(race(&mut left, async |addr| match addr.is_ipv6() {
+    fn starts_next_attempt_after_delay() {
+        let mut remaining = addresses(&["2606::1", "1.1.1.1", "1.1.1.2"]);
+        let (result, elapsed) = run(race(&mut remaining, async |addr| match addr.is_ipv6() {
             true => std::future::pending().await,
             false => Ok(addr.ip()),
         }));
-        assert_eq!(won.map(|(_, addr)| addr.to_string()), Ok("1.1.1.1:80".to_owned()));
-        assert!(waited >= NEXT_ATTEMPT && waited < NEXT_ATTEMPT * 2, "{waited:?}");
+        assert_eq!(result.map(|(_, addr)| addr.to_string()), Ok("1.1.1.1:80".to_owned()));
+        assert!(elapsed >= CONNECTION_ATTEMPT_DELAY && elapsed < CONNECTION_ATTEMPT_DELAY * 2, "{elapsed:?}");
         // Left for a next try: the address that was still being tried, and the one that had no turn.
-        assert_eq!(left, addresses(&["2606::1", "1.1.1.2"]));
+        assert_eq!(remaining, addresses(&["2606::1", "1.1.1.2"]));
     }
 
     #[test]
-    fn a_refusal_makes_the_next_replica_start_at_once() {
+    fn starts_next_attempt_on_failure() {
         let tried = RefCell::new(Vec::new());
         let all = addresses(&["1.1.1.1", "1.1.1.2", "1.1.1.3", "1.1.1.4"]);
-        let (won, waited) = run(race(&mut all.clone(), async |addr| {
+        let (result, elapsed) = run(race(&mut all.clone(), async |addr| {
             tried.borrow_mut().push(addr);
-            if addr == all[2] { Ok(()) } else { Err(DialFailure::at(Reason::UpstreamRefused, addr)) }
+            if addr == all[2] { Ok(()) } else { Err(DialFailure::for_addr(Reason::UpstreamRefused, addr)) }
         }));
-        assert_eq!(won.map(|((), addr)| addr), Ok(all[2]));
+        assert_eq!(result.map(|((), addr)| addr), Ok(all[2]));
         assert_eq!(*tried.borrow(), all[..3]);
-        assert!(waited < NEXT_ATTEMPT, "{waited:?}");
+        assert!(elapsed < CONNECTION_ATTEMPT_DELAY, "{elapsed:?}");
     }
 
     #[test]
-    fn when_all_fail_the_last_failure_is_told() {
+    fn returns_last_error() {
         let mut all = addresses(&["1.1.1.1", "1.1.1.2"]);
-        let (failed, _) =
-            run(race(&mut all, async |addr| Err::<(), _>(DialFailure::at(Reason::UpstreamTimeout, addr))));
-        assert_eq!(failed, Err(DialFailure::at(Reason::UpstreamTimeout, addresses(&["1.1.1.2"])[0])));
+        let (result, _) =
+            run(race(&mut all, async |addr| Err::<(), _>(DialFailure::for_addr(Reason::UpstreamTimeout, addr))));
+        assert_eq!(result, Err(DialFailure::for_addr(Reason::UpstreamTimeout, addresses(&["1.1.1.2"])[0])));
         assert!(all.is_empty());
     }
 }

@@ -6,32 +6,32 @@ use nova_model::PortTarget;
 use nova_proto::ids::PodUid;
 
 use super::parent::NextHop;
-use super::{Dialer, Speaks};
+use super::{Dialer, UpstreamProtocol};
 use crate::authz::Permit;
 use crate::endpoint::{Endpoint, EndpointSpec};
-use crate::protocol::framing::Limits;
+use crate::protocol::framing::MessageLimits;
 
 /// What calls that share connections have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Key {
+pub struct PoolKey {
     /// No workload gets a connection of another one.
     pub(super) pod: PodUid,
     pub(super) generation: u64,
     /// A new bundle may lead to another destination.
     revision: String,
-    pub(super) speaks: Speaks,
+    pub(super) protocol: UpstreamProtocol,
     /// Limits that answers must keep to.
-    pub(super) limits: Limits,
-    to: To,
+    pub(super) limits: MessageLimits,
+    destination: Destination,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum To {
+enum Destination {
     /// The app, for one caller.
     Guest { target: Option<PortTarget>, caller: String },
     /// A destination outside. Its address is not in the key: it is chosen and checked when a connection is made, and no
     /// connection is used for longer than five minutes.
-    Outside {
+    Egress {
         host: String,
         port: u16,
         /// The rule says scheme, CA and everything else about the destination.
@@ -49,39 +49,39 @@ enum To {
     },
 }
 
-impl Key {
+impl PoolKey {
     /// For calls to the app of `spec`, which `connect` grants to the caller whose certificate has the digest `caller`.
     #[must_use]
-    pub fn to_guest(spec: &EndpointSpec, connect: &Permit, caller: &str, speaks: Speaks, limits: Limits) -> Self {
+    pub fn for_guest(spec: &EndpointSpec, connect: &Permit, caller: &str, protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
         let port = connect.input().port().and_then(|name| spec.workload.port(name));
-        let to = To::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
-        Self::new(spec, connect, speaks, limits, to)
+        let destination = Destination::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
+        Self::new(spec, connect, protocol, limits, destination)
     }
 
     /// For calls to the destination that `permit` grants to `caller`.
-    pub(super) fn outside(dialer: &Dialer, permit: &Permit, caller: &Endpoint, speaks: Speaks, limits: Limits) -> Self {
+    pub(super) fn for_egress(dialer: &Dialer, permit: &Permit, caller: &Endpoint, protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
         let (input, target) = (permit.input(), permit.target());
         let host = input.dest_host().unwrap_or_default();
         let is_workload = matches!(target, Some(EgressTarget::Workload { .. }));
-        let proxy = match target.map(|target| dialer.parents.towards(target, host)) {
-            Some(NextHop::Through(parent)) => Some((parent.name().to_owned(), parent.version())),
+        let proxy = match target.map(|target| dialer.parents.next_hop(target, host)) {
+            Some(NextHop::Proxy(parent)) => Some((parent.name().to_owned(), parent.version())),
             _ => None,
         };
-        let to = To::Outside {
+        let destination = Destination::Egress {
             host: host.to_owned(),
             port: input.dest_port().unwrap_or_default(),
             rule: permit.rule().to_owned(),
-            tls: permit.takes_tls(),
+            tls: permit.originates_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),
             trust: if is_workload { dialer.tls.trust_version() } else { 0 },
-            credential: permit.credential().map(|(held, _)| (held.name().to_owned(), held.version())),
+            credential: permit.credential().map(|(credential, _)| (credential.name().to_owned(), credential.version())),
             proxy,
         };
-        Self::new(&caller.spec(), permit, speaks, limits, to)
+        Self::new(&caller.spec(), permit, protocol, limits, destination)
     }
 
-    fn new(spec: &EndpointSpec, permit: &Permit, speaks: Speaks, limits: Limits, to: To) -> Self {
+    fn new(spec: &EndpointSpec, permit: &Permit, protocol: UpstreamProtocol, limits: MessageLimits, destination: Destination) -> Self {
         let revision = permit.policy().revision().to_owned();
-        Self { pod: spec.pod_uid.clone(), generation: spec.generation, revision, speaks, limits, to }
+        Self { pod: spec.pod_uid.clone(), generation: spec.generation, revision, protocol, limits, destination }
     }
 }

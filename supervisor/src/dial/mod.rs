@@ -32,51 +32,51 @@ use nova_engine::input::Direction;
 use tokio::net::TcpStream;
 
 use self::happy_eyeballs::race;
-use self::only_http1::OnlyHttp1;
-use self::resolve::Sources;
+use self::only_http1::Http1FallbackCache;
+use self::resolve::SourceAddrs;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::table::EndpointTable;
-use crate::endpoint::{Endpoint, EndpointSpec, Stage};
-use crate::limits::circuit_breaker::Trial;
-use crate::limits::links::Link;
+use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
+use crate::limits::circuit_breaker::DialAttempt;
+use crate::limits::links::LinkPermit;
 use crate::net::dns::Resolver;
-use crate::net::guest::LinkPorts;
+use crate::net::guest::AppConnector;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
-use crate::protocol::framing::Limits;
+use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
-use crate::tls::{TrustCell, Versions};
+use crate::tls::{TrustCell, TlsVersions};
 
-pub use self::ask::Hear;
+pub use self::ask::InterimHandler;
 pub use self::failure::DialFailure;
-pub use self::health::health;
+pub use self::health::check_health;
 pub use self::http::{HttpUpstream, SendFailure, send};
-pub use self::key::Key;
-pub use self::outgoing::Outgoing;
-pub use self::parent::{Parent, ParentError, Parents};
-pub use self::ping::Pinged;
-pub use self::pool::{Needs, Pool, Pools};
+pub use self::key::PoolKey;
+pub use self::outgoing::SendMarker;
+pub use self::parent::{ParentProxy, ParentProxyError, ParentProxies};
+pub use self::ping::PendingPing;
+pub use self::pool::{ConnectionRequirements, Pool, Pools};
 pub use self::pooled::PooledUpstream;
-pub use self::speaks::Speaks;
+pub use self::speaks::UpstreamProtocol;
 
 /// Which limit of connections is reached: that of one destination, or of a guest's relay.
-const DESTINATION: &str = "destination";
-const RELAY: &str = "relay";
+const DESTINATION_LIMIT: &str = "destination";
+const RELAY_LIMIT: &str = "relay";
 /// How long a call waits for a place below these limits.
-const LONGEST_WAIT: Duration = Duration::from_secs(20);
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Deadline of a whole dial: lookup, attempts, handshakes.
-const DIAL_DEADLINE: Duration = Duration::from_secs(30);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How calls leave the node.
-pub struct Outside {
+pub struct EgressConfig {
     /// The proxies on the way.
-    pub parents: Arc<Parents>,
+    pub parents: Arc<ParentProxies>,
     /// The CAs that callees are checked against.
     pub trust: Arc<TrustCell>,
     /// TLS versions for hosts outside.
-    pub versions: Versions,
+    pub versions: TlsVersions,
     /// Which addresses may be dialled.
     pub guard: AddressGuard,
     /// Finds the addresses of names.
@@ -86,13 +86,13 @@ pub struct Outside {
 /// The dialler of one data-plane thread.
 pub struct Dialer {
     endpoints: Arc<EndpointTable>,
-    links: LinkPorts,
+    links: AppConnector,
     guard: AddressGuard,
     resolver: Resolver,
-    tls: tls::Originator,
-    parents: Arc<Parents>,
+    tls: tls::TlsOriginator,
+    parents: Arc<ParentProxies>,
     pools: Rc<Pools>,
-    only_http1: OnlyHttp1,
+    http1_fallbacks: Http1FallbackCache,
     /// Sequence of this thread's next ping. The kernel chooses each ping's identifier, so threads need not agree.
     next_sequence: Cell<u16>,
 }
@@ -100,16 +100,16 @@ pub struct Dialer {
 impl Dialer {
     /// A dialler for this thread.
     #[must_use]
-    pub fn new(endpoints: Arc<EndpointTable>, links: LinkPorts, outside: Outside) -> Self {
+    pub fn new(endpoints: Arc<EndpointTable>, links: AppConnector, config: EgressConfig) -> Self {
         Self {
             endpoints,
             links,
-            guard: outside.guard,
-            resolver: outside.resolver,
-            tls: tls::Originator::new(outside.trust, outside.versions),
-            parents: outside.parents,
+            guard: config.guard,
+            resolver: config.resolver,
+            tls: tls::TlsOriginator::new(config.trust, config.versions),
+            parents: config.parents,
             pools: Rc::default(),
-            only_http1: OnlyHttp1::default(),
+            http1_fallbacks: Http1FallbackCache::default(),
             next_sequence: Cell::new(1),
         }
     }
@@ -122,12 +122,12 @@ impl Dialer {
 
     /// The connections that may carry what `permit` grants to `caller`, and whose answers keep to `limits`.
     #[must_use]
-    pub fn pool(&self, permit: &Permit, caller: &Endpoint, speaks: Speaks, limits: Limits) -> Rc<Pool> {
-        let pool = self.pools.get(Key::outside(self, permit, caller, speaks, limits));
-        if speaks == Speaks::Agreed {
+    pub fn pool(&self, permit: &Permit, caller: &Endpoint, protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
+        let pool = self.pools.get(PoolKey::for_egress(self, permit, caller, protocol, limits));
+        if protocol == UpstreamProtocol::Negotiated {
             let (host, port) = (permit.input().dest_host(), permit.input().dest_port());
-            pool.notes_to(|| {
-                self.only_http1.of(&caller.spec().pod_uid, host.unwrap_or_default(), port.unwrap_or_default())
+            pool.set_http1_fallback(|| {
+                self.http1_fallbacks.entry(&caller.spec().pod_uid, host.unwrap_or_default(), port.unwrap_or_default())
             });
         }
         pool
@@ -136,12 +136,12 @@ impl Dialer {
     /// Closes idle connections that are too old, and those of endpoints that drain, are gone, or have calls waiting.
     pub fn tick(&self) {
         let endpoints = self.endpoints.load();
-        self.only_http1.tick();
+        self.http1_fallbacks.tick();
         self.pools.tick(|pod, generation| {
             endpoints.get(pod).is_some_and(|endpoint| {
                 endpoint.spec().generation == generation
-                    && endpoint.stage() < Stage::Draining
-                    && !endpoint.wants_links()
+                    && endpoint.stage() < EndpointStage::Draining
+                    && !endpoint.has_link_waiters()
             })
         });
     }
@@ -151,26 +151,26 @@ impl Dialer {
     ///
     /// # Errors
     /// [`DialFailure`] with the reason for the record.
-    pub async fn guest(
+    pub async fn connect_guest(
         &self,
         permit: &Permit,
         endpoint: &Endpoint,
         spec: &EndpointSpec,
         from: Option<SocketAddr>,
-    ) -> Result<(GuestStream, Link), DialFailure> {
+    ) -> Result<(GuestStream, LinkPermit), DialFailure> {
         let input = permit.input();
-        let is_for_this = input.direction() == Direction::Ingress && input.workload() == spec.workload.id.as_str();
+        let matches_endpoint = input.direction() == Direction::Ingress && input.workload() == spec.workload.id.as_str();
         let port = input.port().and_then(|name| spec.workload.port(name));
-        let port = port.filter(|_| is_for_this).ok_or(DialFailure::new(Reason::EndpointNotReady))?;
-        let waiting = endpoint.link_to_guest(from.map(|from| from.ip()));
-        let link = tokio::time::timeout(LONGEST_WAIT, waiting).await;
-        let link = link.map_err(|_| DialFailure::because(Reason::LimitConnections, RELAY))?;
-        let opened = self.links.open(spec, &port.target).await.map_err(|error| {
+        let port = port.filter(|_| matches_endpoint).ok_or(DialFailure::new(Reason::EndpointNotReady))?;
+        let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
+        let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
+        let link = link.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
+        let stream = self.links.open(spec, &port.target).await.map_err(|error| {
             tracing::debug!(workload = %spec.workload.id, %error, "guest dial failed");
-            let (reason, detail) = guest::reason(&error);
-            DialFailure::because(reason, detail)
+            let (reason, detail) = guest::audit_reason(&error);
+            DialFailure::from_detail(reason, detail)
         })?;
-        Ok((opened, link))
+        Ok((stream, link))
     }
 
     /// Opens a connection to the destination that an egress permit names, from the caller's own address. `record` gets
@@ -178,26 +178,26 @@ impl Dialer {
     ///
     /// # Errors
     /// The reason for the record, which has the detail.
-    pub async fn upstream(&self, permit: &Permit, caller: &Endpoint, record: &mut Record) -> Result<Stream, Reason> {
+    pub async fn connect_upstream(&self, permit: &Permit, caller: &Endpoint, record: &mut Record) -> Result<Stream, Reason> {
         let mut canonical = None;
-        let dialling = self.upstream_in_time(permit, caller, &mut canonical);
-        let dialled = tokio::time::timeout(DIAL_DEADLINE, dialling).await;
+        let dial = self.dial_with_circuit_breaker(permit, caller, &mut canonical);
+        let result = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
         if let Some(canonical) = &canonical {
-            record.canonical(canonical);
+            record.set_canonical_name(canonical);
         }
-        match dialled.unwrap_or(Err(DialFailure::new(Reason::UpstreamTimeout))) {
+        match result.unwrap_or(Err(DialFailure::new(Reason::UpstreamTimeout))) {
             Ok((stream, addr)) => {
-                record.dialled(addr);
+                record.set_dialed_addr(addr);
                 Ok(stream)
             }
             Err(failure) => {
-                record.not_dialled(failure.addr, failure.detail);
+                record.set_dial_failure(failure.addr, failure.detail);
                 Err(failure.reason)
             }
         }
     }
 
-    async fn upstream_in_time(
+    async fn dial_with_circuit_breaker(
         &self,
         permit: &Permit,
         caller: &Endpoint,
@@ -205,11 +205,11 @@ impl Dialer {
     ) -> Result<(Stream, SocketAddr), DialFailure> {
         let (host, port) = destination(permit)?;
         let key = format!("{} {host}:{port}", permit.rule());
-        let mut trial = caller.destinations.trial(&key).await?;
-        let dialled = self.dial(permit, caller, (host, port), &mut trial, canonical).await;
-        dialled.inspect_err(|failure| {
-            if failure.is_of_destination() {
-                trial.failed(*failure);
+        let mut attempt = caller.circuit_breakers.begin_attempt(&key).await?;
+        let result = self.dial(permit, caller, (host, port), &mut attempt, canonical).await;
+        result.inspect_err(|failure| {
+            if failure.is_destination_down() {
+                attempt.record_failure(*failure);
             }
         })
     }
@@ -220,37 +220,37 @@ impl Dialer {
         permit: &Permit,
         caller: &Endpoint,
         (host, port): (&str, u16),
-        trial: &mut Trial,
+        attempt: &mut DialAttempt,
         canonical: &mut Option<Arc<str>>,
     ) -> Result<(Stream, SocketAddr), DialFailure> {
         let target = permit.target().ok_or(DialFailure::new(Reason::NoGrant))?;
-        let sources = Sources::of(&caller.spec());
-        let parent = self.parents.towards(target, host).parent()?;
+        let sources = SourceAddrs::from_spec(&caller.spec());
+        let parent = self.parents.next_hop(target, host).parent()?;
         let mut addresses = match parent {
-            None => self.addresses(host, port, target, caller, sources, canonical).await?,
-            Some(parent) => self.addresses_of(parent, (host, port), target, caller, sources).await?,
+            None => self.resolve_addresses(host, port, target, caller, sources, canonical).await?,
+            Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await?,
         };
         loop {
-            let waiting = trial.place(caller.spec().limits.destination_connections());
-            let place = tokio::time::timeout(LONGEST_WAIT, waiting).await;
-            let place = place.map_err(|_| DialFailure::because(Reason::LimitConnections, DESTINATION))?;
+            let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
+            let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
+            let capacity = capacity.map_err(|_| DialFailure::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
             let connected = race(&mut addresses, async |addr| connect(sources, addr).await).await;
             let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
-            trial.answered();
+            attempt.record_success();
             let stream = match parent {
-                None => Stream::Dialled(tcp, place),
-                Some(parent) => parent::through(parent, Stream::Dialled(tcp, place), addr, host, port).await?,
+                None => Stream::Dialled(tcp, capacity),
+                Some(parent) => parent::open_tunnel(parent, Stream::Dialled(tcp, capacity), addr, host, port).await?,
             };
-            match self.secured(stream, permit, caller, addr).await {
+            match self.originate_tls(stream, permit, caller, addr).await {
                 Ok(stream) => return Ok((stream, addr)),
-                Err(failure) if failure.is_of_one_address() && !addresses.is_empty() => {}
+                Err(failure) if failure.is_address_specific() && !addresses.is_empty() => {}
                 Err(failure) => return Err(failure),
             }
         }
     }
 
     /// Adds the TLS that the permit's rule asks for.
-    async fn secured(
+    async fn originate_tls(
         &self,
         stream: Stream,
         permit: &Permit,
@@ -258,21 +258,21 @@ impl Dialer {
         addr: SocketAddr,
     ) -> Result<Stream, DialFailure> {
         let (host, port) = destination(permit)?;
-        let finding = self.only_http1.of(&caller.spec().pod_uid, host, port);
-        let only_http1 = finding.holds();
-        let alpn = speaks::offered(permit, only_http1);
+        let fallback = self.http1_fallbacks.entry(&caller.spec().pod_uid, host, port);
+        let only_http1 = fallback.is_active();
+        let alpn = speaks::alpn_for_permit(permit, only_http1);
         match permit.target() {
             None => Err(DialFailure::new(Reason::NoGrant)),
-            Some(_) if !permit.takes_tls() => Ok(stream),
+            Some(_) if !permit.originates_tls() => Ok(stream),
             Some(EgressTarget::Workload { spiffe_id, .. }) => {
-                self.tls.to_workload(stream, caller, spiffe_id, alpn, addr).await
+                self.tls.connect_workload(stream, caller, spiffe_id, alpn, addr).await
             }
             Some(target) => {
                 let ca = if let EgressTarget::External { ca, .. } = target { ca.as_deref() } else { None };
-                let secured = self.tls.to_external(stream, host, ca, alpn, permit, addr).await;
-                secured.inspect_err(|_| {
+                let result = self.tls.connect_external(stream, host, ca, alpn, permit, addr).await;
+                result.inspect_err(|_| {
                     if only_http1 {
-                        finding.forget();
+                        fallback.clear();
                     }
                 })
             }
@@ -280,9 +280,9 @@ impl Dialer {
     }
 }
 
-async fn connect(sources: Sources, addr: SocketAddr) -> Result<TcpStream, DialFailure> {
-    let from = sources.towards(addr.ip()).ok_or(DialFailure::new(Reason::ResolveFailed))?;
-    outbound::connect(from, addr).await.map_err(|error| DialFailure::connecting(&error, addr))
+async fn connect(sources: SourceAddrs, addr: SocketAddr) -> Result<TcpStream, DialFailure> {
+    let from = sources.for_destination(addr.ip()).ok_or(DialFailure::new(Reason::ResolveFailed))?;
+    outbound::connect(from, addr).await.map_err(|error| DialFailure::from_connect_error(&error, addr))
 }
 
 fn destination(permit: &Permit) -> Result<(&str, u16), DialFailure> {

@@ -3,7 +3,7 @@
 use crate::protocol::framing::{GateHandle, OpenedStreams};
 
 /// How far a connection was before a request was handed to it.
-pub enum Outgoing {
+pub enum SendMarker {
     /// HTTP/1.1: the request is alone on its connection.
     Http1 {
         /// The connection's gate.
@@ -16,17 +16,17 @@ pub enum Outgoing {
         /// The connection's streams.
         streams: OpenedStreams,
         /// The last stream before the request.
-        last: u32,
+        last_id: u32,
     },
 }
 
-impl Outgoing {
+impl SendMarker {
     /// Whether a byte of the request has left, or may have: on HTTP/2 the next stream is taken for the request's own.
     #[must_use]
-    pub fn has_left(&self) -> bool {
+    pub fn was_sent(&self) -> bool {
         match self {
-            Self::Http1 { gate, writes } => gate.writes() != *writes,
-            Self::Http2 { streams, last } => streams.last() != *last,
+            Self::Http1 { gate, writes } => gate.write_count() != *writes,
+            Self::Http2 { streams, last_id } => streams.last_id() != *last_id,
         }
     }
 }

@@ -14,39 +14,39 @@ impl Dialer {
     ///
     /// # Errors
     /// [`DialFailure`] with the reason for the record.
-    pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<Pinged, DialFailure> {
+    pub async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, DialFailure> {
         let to = permit.ping().ok_or(DialFailure::new(Reason::NoGrant))?.address;
-        self.may_ping(IpAddr::V4(to)).map_err(|why| DialFailure::forbidden(why, IpAddr::V4(to), 0))?;
+        self.check_ping_target(IpAddr::V4(to)).map_err(|reason| DialFailure::forbidden(reason, IpAddr::V4(to), 0))?;
         let spec = caller.spec();
         let Some(IpAddr::V4(from)) = spec.ips().find(IpAddr::is_ipv4) else {
             return Err(DialFailure::new(Reason::Unsupported));
         };
         let sequence = self.next_sequence.get();
         self.next_sequence.set(sequence.wrapping_add(1));
-        ping::send(from, to, sequence).await.map(Pinged).map_err(|error| match error {
+        ping::send(from, to, sequence).await.map(PendingPing).map_err(|error| match error {
             PingError::NotAllowed(_) => {
                 tracing::warn!(%error, "a ping that a rule grants was not sent");
                 DialFailure::new(Reason::PingUnavailable)
             }
-            PingError::Io(error) => DialFailure::new(unanswered(&error)),
+            PingError::Io(error) => DialFailure::new(failure_reason(&error)),
         })
     }
 }
 
 /// A ping that has left.
-pub struct Pinged(Ping);
+pub struct PendingPing(Ping);
 
-impl Pinged {
+impl PendingPing {
     /// Waits for the answer.
     ///
     /// # Errors
     /// The reason for the record.
-    pub async fn answered(self) -> Result<(), Reason> {
-        self.0.answered().await.map_err(|error| unanswered(&error))
+    pub async fn wait_for_reply(self) -> Result<(), Reason> {
+        self.0.wait_for_reply().await.map_err(|error| failure_reason(&error))
     }
 }
 
-fn unanswered(error: &io::Error) -> Reason {
+fn failure_reason(error: &io::Error) -> Reason {
     tracing::debug!(%error, "no answer to a ping");
     if error.kind() == io::ErrorKind::TimedOut { Reason::UpstreamTimeout } else { Reason::UpstreamRefused }
 }

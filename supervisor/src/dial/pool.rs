@@ -11,59 +11,59 @@ use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
 use super::http::HttpUpstream;
-use super::only_http1::Finding;
-use super::shared::{Most, Shared};
-use super::{Key, Speaks};
-use crate::endpoint::quota::{Lease, Quota};
+use super::only_http1::Http1Fallback;
+use super::shared::{MaxConcurrentStreams, Http2Connection};
+use super::{PoolKey, UpstreamProtocol};
+use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;
 use crate::net::stream::Stream;
-use crate::protocol::framing::Limits;
+use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
 /// Most idle connections per key. As many as callers keep busy at a time: with fewer, one in seven requests of 64 callers
 /// pays for a dial through the guest's relay.
 const MAX_IDLE: usize = 64;
 /// An idle connection is closed after this long: servers close theirs after 5 s at the earliest.
-const IDLE_TIME: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A request that cannot be sent twice goes out on no connection that was idle for longer: its server may be closing it.
-const FRESH_TIME: Duration = Duration::from_secs(1);
+const NON_RETRYABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection takes no new exchange at this age, however busy it is: its name may lead elsewhere by then.
 const MAX_AGE: Duration = Duration::from_mins(5);
 
 /// The pools, by key.
 #[derive(Default)]
 pub struct Pools {
-    by_key: RefCell<HashMap<Key, Rc<Pool>>>,
+    by_key: RefCell<HashMap<PoolKey, Rc<Pool>>>,
     /// Pools that serve one connection of a caller each and end with it, with the pod and generation that they lead to.
-    own: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
+    private: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
 }
 
 impl Pools {
     /// The pool of a key.
     #[must_use]
-    pub fn get(&self, key: Key) -> Rc<Pool> {
-        let new = |key: &Key| Rc::new(Pool::new(key.speaks, key.limits));
+    pub fn get(&self, key: PoolKey) -> Rc<Pool> {
+        let new = |key: &PoolKey| Rc::new(Pool::new(key.protocol, key.limits));
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
     }
 
     /// A pool for one connection of a caller without an identity: the next one from there may be somebody else's.
     #[must_use]
-    pub fn own(&self, (pod, generation): (&PodUid, u64), speaks: Speaks, limits: Limits) -> Rc<Pool> {
-        let pool = Rc::new(Pool { is_own: true, ..Pool::new(speaks, limits) });
-        self.own.borrow_mut().push((pod.clone(), generation, Rc::downgrade(&pool)));
+    pub fn new_private(&self, (pod, generation): (&PodUid, u64), protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
+        let pool = Rc::new(Pool { is_private: true, ..Pool::new(protocol, limits) });
+        self.private.borrow_mut().push((pod.clone(), generation, Rc::downgrade(&pool)));
         pool
     }
 
     /// Closes connections that were idle for too long, and all of pods (and generations) that are not in use any more;
     /// forgets pools that nobody uses.
     pub fn tick(&self, in_use: impl Fn(&PodUid, u64) -> bool) {
-        let idle_time = |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIME } else { Duration::ZERO };
-        self.own.borrow_mut().retain(|(pod, generation, pool)| {
+        let idle_timeout = |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIMEOUT } else { Duration::ZERO };
+        self.private.borrow_mut().retain(|(pod, generation, pool)| {
             let pool = pool.upgrade();
-            pool.inspect(|pool| pool.close_idle(idle_time(pod, *generation))).is_some()
+            pool.inspect(|pool| pool.close_idle(idle_timeout(pod, *generation))).is_some()
         });
         self.by_key.borrow_mut().retain(|key, pool| {
-            pool.close_idle(idle_time(&key.pod, key.generation));
+            pool.close_idle(idle_timeout(&key.pod, key.generation));
             Rc::strong_count(pool) > 1 || !pool.is_empty()
         });
     }
@@ -71,97 +71,97 @@ impl Pools {
 
 /// What an exchange needs of its connection.
 #[derive(Clone, Copy)]
-pub struct Needs<'a> {
+pub struct ConnectionRequirements<'a> {
     /// What the caller's connection may open.
-    pub quota: &'a Rc<Quota>,
+    pub quota: &'a Rc<UpstreamQuota>,
     /// The request cannot be sent a second time.
-    pub once: bool,
+    pub non_retryable: bool,
     /// When an older connection failed this exchange: others as old may be as dead.
-    pub after: Option<Instant>,
+    pub newer_than: Option<Instant>,
 }
 
 /// Connections that are equal in every respect.
 pub struct Pool {
-    speaks: Speaks,
-    limits: Limits,
+    protocol: UpstreamProtocol,
+    limits: MessageLimits,
     max_age: Duration,
     /// The pool serves one connection of a caller.
-    is_own: bool,
+    is_private: bool,
     /// Where to note that HTTP/2 does not work.
-    finding: OnceCell<Finding>,
+    http1_fallback: OnceCell<Http1Fallback>,
     /// Whether the last connection agreed on HTTP/2; true until there is a connection.
-    agreed_http2: Cell<bool>,
+    negotiated_http2: Cell<bool>,
     idle: RefCell<Vec<(HttpUpstream, Instant)>>,
-    shared: RefCell<Vec<Shared>>,
-    most: Most,
+    shared: RefCell<Vec<Http2Connection>>,
+    max_streams: MaxConcurrentStreams,
     /// Lets one exchange at a time dial when shared connections are full: the others find a place on the new one.
-    dialling: Semaphore,
+    dial_lock: Semaphore,
     /// When the last failed dial ended, and why.
-    failed: Cell<Option<(Instant, Reason)>>,
+    last_failure: Cell<Option<(Instant, Reason)>>,
 }
 
 impl Pool {
-    fn new(speaks: Speaks, limits: Limits) -> Self {
+    fn new(protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
         Self {
-            speaks,
+            protocol,
             limits,
             max_age: MAX_AGE,
-            is_own: false,
-            finding: OnceCell::new(),
-            agreed_http2: Cell::new(true),
+            is_private: false,
+            http1_fallback: OnceCell::new(),
+            negotiated_http2: Cell::new(true),
             idle: RefCell::default(),
             shared: RefCell::default(),
-            most: Most::default(),
-            dialling: Semaphore::new(1),
-            failed: Cell::default(),
+            max_streams: MaxConcurrentStreams::default(),
+            dial_lock: Semaphore::new(1),
+            last_failure: Cell::default(),
         }
     }
 
     /// Limits that answers on its connections must keep to.
     #[must_use]
-    pub fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &MessageLimits {
         &self.limits
     }
 
     /// Sets where the pool notes that HTTP/2 does not work with its host.
-    pub(super) fn notes_to(&self, finding: impl FnOnce() -> Finding) {
-        self.finding.get_or_init(finding);
+    pub(super) fn set_http1_fallback(&self, http1_fallback: impl FnOnce() -> Http1Fallback) {
+        self.http1_fallback.get_or_init(http1_fallback);
     }
 
     /// Notes that HTTP/2 does not work with the host, which agreed on it. Returns whether HTTP/1.1 can be tried.
     #[must_use]
-    pub fn gives_up_http2(&self) -> bool {
-        let Some(finding) = self.finding.get() else { return false };
-        finding.note();
-        self.agreed_http2.set(false);
+    pub fn fall_back_to_http1(&self) -> bool {
+        let Some(http1_fallback) = self.http1_fallback.get() else { return false };
+        http1_fallback.activate();
+        self.negotiated_http2.set(false);
         self.shared.borrow_mut().clear();
         true
     }
 
     /// A place on a shared connection, or else the last used idle one that fits: first of those kept for this caller.
     #[must_use]
-    pub fn take(&self, needs: Needs<'_>) -> Option<HttpUpstream> {
+    pub fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let now = Instant::now();
-        let idle_time = if needs.once { FRESH_TIME } else { IDLE_TIME };
-        let place = |shared: &Shared| {
-            let fits = needs.after.is_none_or(|after| shared.since() > after) && shared.is_worth_keeping(idle_time);
-            let place = if fits { HttpUpstream::http2(shared) } else { None };
-            place.filter(|place| now < place.until())
+        let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let reserve = |shared: &Http2Connection| {
+            let fits = requirements.newer_than.is_none_or(|newer_than| shared.opened_at() > newer_than) && shared.should_keep(idle_timeout);
+            let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
+            upstream.filter(|upstream| now < upstream.expires_at())
         };
-        if let Some(upstream) = self.shared.borrow().iter().find_map(place) {
+        if let Some(upstream) = self.shared.borrow().iter().find_map(reserve) {
             return Some(upstream);
         }
-        if needs.after.is_some() {
+        if requirements.newer_than.is_some() {
             return None;
         }
         let mut idle = self.idle.borrow_mut();
         let fits = |(upstream, since): &(HttpUpstream, Instant)| {
-            upstream.serves(needs.quota) && now.duration_since(*since) < idle_time
+            upstream.can_serve(requirements.quota) && now.duration_since(*since) < idle_timeout
         };
-        let is_kept = |idle: &(HttpUpstream, Instant)| idle.0.is_kept() && fits(idle);
-        while let Some(at) = idle.iter().rposition(is_kept).or_else(|| idle.iter().rposition(fits)) {
-            let (upstream, _) = idle.remove(at);
-            if now < upstream.until() && upstream.is_usable() {
+        let is_pinned = |idle: &(HttpUpstream, Instant)| idle.0.is_pinned() && fits(idle);
+        while let Some(index) = idle.iter().rposition(is_pinned).or_else(|| idle.iter().rposition(fits)) {
+            let (upstream, _) = idle.remove(index);
+            if now < upstream.expires_at() && upstream.is_usable() {
                 return Some(upstream);
             }
         }
@@ -174,55 +174,55 @@ impl Pool {
     /// The reason for the record.
     pub async fn open(
         &self,
-        needs: Needs<'_>,
-        open: impl Future<Output = Result<Stream, Reason>>,
+        requirements: ConnectionRequirements<'_>,
+        dial: impl Future<Output = Result<Stream, Reason>>,
     ) -> Result<HttpUpstream, Reason> {
         // The lease is taken before the dial: a descriptor that there is no room for is not opened.
-        let open = async {
-            let lease = needs.quota.take()?;
-            self.start(open.await?, lease).await
+        let connect = async {
+            let lease = requirements.quota.acquire()?;
+            self.handshake(dial.await?, lease).await
         };
-        if !self.may_share() {
-            return open.await;
+        if !self.is_multiplexed() {
+            return connect.await;
         }
-        let since = Instant::now();
+        let wait_started = Instant::now();
         // The semaphore is never closed, so a turn always comes.
-        let turn = self.dialling.acquire().await;
-        if let Some(upstream) = self.take(needs) {
+        let permit = self.dial_lock.acquire().await;
+        if let Some(upstream) = self.checkout(requirements) {
             return Ok(upstream);
         }
         // A dial that failed while this one waited counts for this one too: else a queue would wait for a dead app one
         // by one. Not so a dial that was broken off or had no room: the next may do better, and knows at once.
-        let is_of_all = |reason| !matches!(reason, Reason::UpstreamClosed | Reason::LimitProcess);
-        if let Some((_, reason)) = self.failed.get().filter(|(at, reason)| *at > since && is_of_all(*reason)) {
+        let is_shared_failure = |reason| !matches!(reason, Reason::UpstreamClosed | Reason::LimitProcess);
+        if let Some((_, reason)) = self.last_failure.get().filter(|(failed_at, reason)| *failed_at > wait_started && is_shared_failure(*reason)) {
             return Err(reason);
         }
         // Meanwhile the other side has turned out to speak HTTP/1.1: each exchange needs a connection of its own.
-        if !self.may_share() {
-            drop(turn);
-            return open.await;
+        if !self.is_multiplexed() {
+            drop(permit);
+            return connect.await;
         }
-        open.await.inspect_err(|reason| self.failed.set(Some((Instant::now(), *reason))))
+        connect.await.inspect_err(|reason| self.last_failure.set(Some((Instant::now(), *reason))))
     }
 
     /// Whether its connections carry many exchanges, as far as is known.
-    fn may_share(&self) -> bool {
-        match self.speaks {
-            Speaks::Http1 => false,
-            Speaks::Http2 => true,
-            Speaks::Agreed => self.agreed_http2.get(),
+    fn is_multiplexed(&self) -> bool {
+        match self.protocol {
+            UpstreamProtocol::Http1 => false,
+            UpstreamProtocol::Http2 => true,
+            UpstreamProtocol::Negotiated => self.negotiated_http2.get(),
         }
     }
 
-    async fn start(&self, stream: Stream, lease: Lease) -> Result<HttpUpstream, Reason> {
-        let is_http2 = self.speaks.is_http2(&stream);
-        self.agreed_http2.set(is_http2);
-        let until = Instant::now() + time_left(&stream).min(self.max_age);
+    async fn handshake(&self, stream: Stream, lease: Lease) -> Result<HttpUpstream, Reason> {
+        let is_http2 = self.protocol.is_http2(&stream);
+        self.negotiated_http2.set(is_http2);
+        let expires_at = Instant::now() + certificate_ttl(&stream).min(self.max_age);
         if !is_http2 {
-            return HttpUpstream::http1(stream, self.limits, lease, until).await;
+            return HttpUpstream::new_http1(stream, self.limits, lease, expires_at).await;
         }
-        let shared = Shared::start(stream, self.most.clone(), lease.into_shared()?, until).await?;
-        let upstream = HttpUpstream::http2(&shared).ok_or(Reason::UpstreamClosed)?;
+        let shared = Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
+        let upstream = HttpUpstream::reserve_http2(&shared).ok_or(Reason::UpstreamClosed)?;
         self.shared.borrow_mut().push(shared);
         Ok(upstream)
     }
@@ -232,19 +232,19 @@ impl Pool {
         let mut idle = self.idle.borrow_mut();
         if idle.len() < MAX_IDLE
             && upstream.is_usable()
-            && let Some(upstream) = upstream.idle(self.is_own)
+            && let Some(upstream) = upstream.into_idle(self.is_private)
         {
             idle.push((upstream, Instant::now()));
         }
     }
 
     /// Closes connections that were idle for `idle_time`, are too old, or were kept for a caller that has left.
-    fn close_idle(&self, idle_time: Duration) {
+    fn close_idle(&self, idle_timeout: Duration) {
         let now = Instant::now();
-        let is_fresh = |since| now.duration_since(since) < idle_time;
-        let is_wanted = |upstream: &HttpUpstream| now < upstream.until() && upstream.is_wanted();
-        self.idle.borrow_mut().retain(|(upstream, since)| is_wanted(upstream) && is_fresh(*since));
-        self.shared.borrow_mut().retain(|shared| now < shared.until() && shared.is_worth_keeping(idle_time));
+        let is_fresh = |since| now.duration_since(since) < idle_timeout;
+        let is_live = |upstream: &HttpUpstream| now < upstream.expires_at() && upstream.has_live_client();
+        self.idle.borrow_mut().retain(|(upstream, since)| is_live(upstream) && is_fresh(*since));
+        self.shared.borrow_mut().retain(|shared| now < shared.expires_at() && shared.should_keep(idle_timeout));
     }
 
     fn is_empty(&self) -> bool {
@@ -254,9 +254,9 @@ impl Pool {
 
 /// How long the other side's certificate is still valid, including its last second, as in a handshake. The CAs above it
 /// may be others than were sent, so the next handshake decides about them.
-fn time_left(stream: &Stream) -> Duration {
-    let Some(last) = stream.server_certificate().and_then(not_after) else { return Duration::MAX };
-    (last + Duration::from_secs(1)).duration_since(SystemTime::now()).unwrap_or_default()
+fn certificate_ttl(stream: &Stream) -> Duration {
+    let Some(expiry) = stream.server_certificate().and_then(not_after) else { return Duration::MAX };
+    (expiry + Duration::from_secs(1)).duration_since(SystemTime::now()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -266,38 +266,38 @@ mod tests {
     use super::*;
     use crate::endpoint::table::tests::endpoint;
 
-    fn quota() -> Rc<Quota> {
-        Quota::new(&endpoint("a", "10.0.0.1", 3))
+    fn quota() -> Rc<UpstreamQuota> {
+        UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3))
     }
 
     /// A connection that the pool opens to `listener`.
-    async fn opened(pool: &Pool, listener: &TcpListener) -> HttpUpstream {
+    async fn connect(pool: &Pool, listener: &TcpListener) -> HttpUpstream {
         let addr = listener.local_addr().expect("bound");
-        let open = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        pool.open(Needs { quota: &quota(), once: false, after: None }, open).await.expect("open")
+        let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
+        pool.open(ConnectionRequirements { quota: &quota(), non_retryable: false, newer_than: None }, dial).await.expect("open")
     }
 
     #[tokio::test]
-    async fn a_connection_that_is_never_idle_is_still_given_up_at_its_age() {
-        assert_eq!(Pool::new(Speaks::Http1, Limits::default()).max_age, Duration::from_secs(300));
+    async fn expires_busy_connection_at_max_age() {
+        assert_eq!(Pool::new(UpstreamProtocol::Http1, MessageLimits::default()).max_age, Duration::from_secs(300));
         let local = tokio::task::LocalSet::new();
         local
             .run_until(async {
                 let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-                for speaks in [Speaks::Http1, Speaks::Http2] {
+                for protocol in [UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
                     let max_age = Duration::from_millis(400);
-                    let pool = Pool { max_age, ..Pool::new(speaks, Limits::default()) };
-                    let born = Instant::now();
-                    let upstream = opened(&pool, &listener).await;
+                    let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
+                    let created = Instant::now();
+                    let upstream = connect(&pool, &listener).await;
                     pool.put(upstream);
                     let quota = quota();
-                    let needs = Needs { quota: &quota, once: false, after: None };
-                    while let Some(upstream) = pool.take(needs) {
-                        assert!(born.elapsed() < Duration::from_secs(60), "{speaks:?} is used for ever");
+                    let requirements = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
+                    while let Some(upstream) = pool.checkout(requirements) {
+                        assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} is used for ever");
                         pool.put(upstream);
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
-                    assert!(born.elapsed() >= max_age, "{speaks:?} was idle for no time at all");
+                    assert!(created.elapsed() >= max_age, "{protocol:?} was idle for no time at all");
                 }
             })
             .await;
@@ -308,8 +308,8 @@ mod tests {
         let test = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
             let pools = Pools::default();
-            let pool = pools.own((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), Speaks::Http2, Limits::default());
-            drop(opened(&pool, &listener).await);
+            let pool = pools.new_private((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), UpstreamProtocol::Http2, MessageLimits::default());
+            drop(connect(&pool, &listener).await);
             assert!(!pool.is_empty());
             pools.tick(|_, _| false);
             assert!(pool.is_empty());

@@ -22,11 +22,11 @@ impl PooledUpstream {
 }
 
 impl ReturnToPool for PooledUpstream {
-    fn broken(&self) -> (Reason, &'static str) {
-        self.upstream.broken()
+    fn failure_reason(&self) -> (Reason, &'static str) {
+        self.upstream.failure_reason()
     }
 
-    fn give_back(self: Box<Self>) {
+    fn return_to_pool(self: Box<Self>) {
         self.pool.put(self.upstream);
     }
 }

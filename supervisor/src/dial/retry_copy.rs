@@ -11,7 +11,7 @@ use h2::Reason as Code;
 use http::{Extensions, HeaderMap, Method, Request, Uri, Version};
 use hyper::body::Body;
 
-use crate::conn::body::{Inbound, RequestBody};
+use crate::conn::body::{InboundBody, RequestBody};
 
 /// A copy of a request without a body, to be sent again.
 pub(super) struct RetryCopy {
@@ -25,7 +25,7 @@ pub(super) struct RetryCopy {
 
 impl RetryCopy {
     /// Copies a request, if it has no body.
-    pub(super) fn of(request: &Request<RequestBody>) -> Option<Self> {
+    pub(super) fn from_request(request: &Request<RequestBody>) -> Option<Self> {
         request.body().is_end_stream().then(|| Self {
             method: request.method().clone(),
             uri: request.uri().clone(),
@@ -36,12 +36,12 @@ impl RetryCopy {
     }
 
     /// Whether the method only reads (RFC 9110, section 9.2.1).
-    pub(super) fn only_reads(&self) -> bool {
+    pub(super) fn is_safe(&self) -> bool {
         self.method.is_safe()
     }
 
-    pub(super) fn request(self) -> Request<RequestBody> {
-        let (body, _) = RequestBody::new(Inbound::Empty);
+    pub(super) fn into_request(self) -> Request<RequestBody> {
+        let (body, _) = RequestBody::new(InboundBody::Empty);
         let mut request = Request::new(body);
         *request.method_mut() = self.method;
         *request.uri_mut() = self.uri;
@@ -54,11 +54,11 @@ impl RetryCopy {
 
 /// Why an exchange got no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum ExchangeFailureKind {
     /// The other side refused the request without processing it, and said so.
-    Undone,
+    Unprocessed,
     /// The other side breaks the rules of HTTP/2, says that we do, or asks for HTTP/1.1.
-    NoHttp2,
+    Http2Unusable,
     /// The connection ended; the request may have been processed.
     Closed,
     /// The other side gave up this exchange alone.
@@ -67,16 +67,16 @@ pub(super) enum Fault {
     Cancelled,
 }
 
-impl Fault {
+impl ExchangeFailureKind {
     /// What the error of an HTTP/2 stream means.
-    pub(super) fn of(cause: &h2::Error) -> Self {
+    pub(super) fn from_h2(cause: &h2::Error) -> Self {
         let code = cause.reason();
         if cause.is_library() || cause.is_remote() && code == Some(Code::HTTP_1_1_REQUIRED) {
-            return Self::NoHttp2;
+            return Self::Http2Unusable;
         }
         match (cause.is_remote(), cause.is_go_away(), code) {
-            (true, true, Some(Code::PROTOCOL_ERROR)) => Self::NoHttp2,
-            (true, true, _) | (true, _, Some(Code::REFUSED_STREAM)) => Self::Undone,
+            (true, true, Some(Code::PROTOCOL_ERROR)) => Self::Http2Unusable,
+            (true, true, _) | (true, _, Some(Code::REFUSED_STREAM)) => Self::Unprocessed,
             (true, false, Some(Code::CANCEL)) => Self::Cancelled,
             (_, _, None) => Self::Closed,
             _ => Self::Reset,

@@ -14,32 +14,32 @@ pub(super) type Alpn = &'static [&'static [u8]];
 
 /// Which versions of HTTP the other side understands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Speaks {
+pub enum UpstreamProtocol {
     /// HTTP/1.1.
     #[default]
     Http1,
     /// HTTP/2 and nothing else: gRPC.
     Http2,
     /// The one that the handshake agrees on.
-    Agreed,
+    Negotiated,
 }
 
-impl Speaks {
+impl UpstreamProtocol {
     /// For the destination of an egress permit, called by an app that speaks `version`. Without TLS the destination
     /// cannot be asked for its version, but an app that speaks HTTP/2 from the start knows that its destination does.
     #[must_use]
-    pub fn of(permit: &Permit, version: Version) -> Self {
-        let speaks = match permit.target() {
+    pub fn for_permit(permit: &Permit, version: Version) -> Self {
+        let protocol = match permit.target() {
             Some(
                 EgressTarget::Workload { protocol: Protocol::Grpc, .. } | EgressTarget::External { grpc: true, .. },
             ) => Self::Http2,
-            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.takes_tls() => Self::Agreed,
+            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.originates_tls() => Self::Negotiated,
             Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if version == Version::HTTP_2 => {
                 Self::Http2
             }
             _ => Self::Http1,
         };
-        if permit.wants_http1() { Self::Http1 } else { speaks }
+        if permit.requires_http1() { Self::Http1 } else { protocol }
     }
 
     /// The protocols that a handshake offers.
@@ -47,7 +47,7 @@ impl Speaks {
         match self {
             Self::Http1 => &[ALPN_HTTP1],
             Self::Http2 => &[ALPN_HTTP2],
-            Self::Agreed => &[ALPN_HTTP2, ALPN_HTTP1],
+            Self::Negotiated => &[ALPN_HTTP2, ALPN_HTTP1],
         }
     }
 
@@ -62,12 +62,12 @@ impl Speaks {
 
 /// The protocols that the handshake for a permit offers: none for bytes of the app's own, which may be of any protocol.
 /// `only_http1`: the host's HTTP/2 does not work.
-pub(super) fn offered(permit: &Permit, only_http1: bool) -> Alpn {
-    let of_bytes = matches!(permit.target(), Some(EgressTarget::Workload { protocol: Protocol::Tcp, .. }));
-    if permit.input().phase() == Phase::Request && !of_bytes {
-        match Speaks::of(permit, Version::HTTP_11) {
-            Speaks::Agreed if only_http1 => Speaks::Http1.alpn(),
-            speaks => speaks.alpn(),
+pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {
+    let is_tcp_workload = matches!(permit.target(), Some(EgressTarget::Workload { protocol: Protocol::Tcp, .. }));
+    if permit.input().phase() == Phase::Request && !is_tcp_workload {
+        match UpstreamProtocol::for_permit(permit, Version::HTTP_11) {
+            UpstreamProtocol::Negotiated if only_http1 => UpstreamProtocol::Http1.alpn(),
+            protocol => protocol.alpn(),
         }
     } else {
         &[]

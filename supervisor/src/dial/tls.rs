@@ -19,18 +19,18 @@ use crate::identity::RootSet;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::{
-    ALPN_HTTP2, Callee, ExternalRoots, HandshakeFailure, TrustCell, Versions, client_config_for_external,
+    ALPN_HTTP2, Callee, ExternalRoots, HandshakeError, TrustCell, TlsVersions, client_config_for_external,
     client_config_for_workload,
 };
 
 /// A host outside whose handshake takes longer counts as not answering.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+const EXTERNAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer for a workload: its node lets handshakes wait for their turn.
-const WORKLOAD_DEADLINE: Duration = Duration::from_secs(25);
+const WORKLOAD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Most configurations for calls to workloads on one thread. Nobody says here that a callee has ended, and what is missed is made again
 /// in microseconds.
-const MOST_TO_WORKLOADS: usize = 1024;
+const MAX_WORKLOAD_CONFIGS: usize = 1024;
 
 /// A gRPC server that speaks HTTP/1.1 only.
 const NO_HTTP2: &str = "no_http2";
@@ -47,16 +47,16 @@ type WorkloadConfig = (Weak<Endpoint>, Arc<ClientConfig>);
 type ExternalConfig = (Arc<ClientConfig>, Option<UnixTime>);
 
 /// Client configurations of one thread, made once per caller and callee, or per trust root.
-pub(super) struct Originator {
+pub(super) struct TlsOriginator {
     trust: Arc<TrustCell>,
     /// TLS versions for hosts outside.
-    versions: Versions,
+    versions: TlsVersions,
     workloads: RefCell<HashMap<WorkloadKey, WorkloadConfig>>,
     external: RefCell<HashMap<(String, Alpn), ExternalConfig>>,
 }
 
-impl Originator {
-    pub(super) fn new(trust: Arc<TrustCell>, versions: Versions) -> Self {
+impl TlsOriginator {
+    pub(super) fn new(trust: Arc<TrustCell>, versions: TlsVersions) -> Self {
         Self { trust, versions, workloads: RefCell::default(), external: RefCell::default() }
     }
 
@@ -66,7 +66,7 @@ impl Originator {
     }
 
     /// Mutual TLS: the caller's SVID on our side, exactly `callee` on the other.
-    pub(super) async fn to_workload(
+    pub(super) async fn connect_workload(
         &self,
         stream: Stream,
         caller: &Endpoint,
@@ -76,18 +76,18 @@ impl Originator {
     ) -> Result<Stream, DialFailure> {
         let config = self.workload_config(caller, callee, alpn)?;
         let name = ServerName::IpAddress(addr.ip().into());
-        let mut stream = handshake(stream, config, name, addr, WORKLOAD_DEADLINE).await?;
-        if let Stream::TlsClient(tls, known) = &mut stream {
+        let mut stream = handshake(stream, config, name, addr, WORKLOAD_HANDSHAKE_TIMEOUT).await?;
+        if let Stream::TlsClient(tls, callee_slot) = &mut stream {
             let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-            let callee = Callee::identified(chain, &self.trust);
-            *known =
-                Some(callee.map_err(|failure| DialFailure::at(reason_of(failure), addr).detailed(failure.as_str()))?);
+            let callee = Callee::from_chain(chain, &self.trust);
+            *callee_slot =
+                Some(callee.map_err(|failure| DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))?);
         }
         Ok(stream)
     }
 
     /// TLS to a host outside, verified by name against the web's roots or the rule's own CA.
-    pub(super) async fn to_external(
+    pub(super) async fn connect_external(
         &self,
         stream: Stream,
         host: &str,
@@ -98,7 +98,7 @@ impl Originator {
     ) -> Result<Stream, DialFailure> {
         let config = self.external_config(ca, alpn, permit)?;
         let name = ServerName::try_from(host.to_owned()).map_err(|_| DialFailure::new(Reason::BadDestination))?;
-        handshake(stream, config, name, addr, HANDSHAKE_DEADLINE).await
+        handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await
     }
 
     fn workload_config(
@@ -115,7 +115,7 @@ impl Originator {
             return Ok(Arc::clone(config));
         }
         configs.retain(|_, (owner, _)| owner.strong_count() > 0);
-        if configs.len() >= MOST_TO_WORKLOADS {
+        if configs.len() >= MAX_WORKLOAD_CONFIGS {
             configs.clear();
         }
         let svid = Arc::clone(&caller.svid);
@@ -129,30 +129,30 @@ impl Originator {
         // The certificates travel in the bundle, so a configuration belongs to a revision.
         let key = (ca.map(|ca| format!("{}/{ca}", permit.policy().revision())).unwrap_or_default(), alpn);
         let now = UnixTime::now();
-        if let Some((config, until)) = self.external.borrow().get(&key)
-            && until.is_none_or(|until| now < until)
+        if let Some((config, valid_until)) = self.external.borrow().get(&key)
+            && valid_until.is_none_or(|valid_until| now < valid_until)
         {
             return Ok(Arc::clone(config));
         }
-        let refuse = |_| DialFailure::new(Reason::UpstreamIdentity);
-        let (roots, until) = match ca {
+        let identity_error = |_| DialFailure::new(Reason::UpstreamIdentity);
+        let (roots, valid_until) = match ca {
             None => (ExternalRoots::Web, None),
             Some(name) => {
                 let certificates = permit.policy().external_cas().get(name);
                 let certificates = certificates.ok_or(DialFailure::new(Reason::UpstreamIdentity))?;
                 let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
-                let set = RootSet::from_policy(name, certificates).map_err(refuse)?;
-                let until = set.next_change(now);
-                (ExternalRoots::Custom(Arc::new(set)), until)
+                let set = RootSet::from_policy(name, certificates).map_err(identity_error)?;
+                let valid_until = set.next_change(now);
+                (ExternalRoots::Custom(Arc::new(set)), valid_until)
             }
         };
         let config = client_config_for_external(&roots, alpn, self.versions)
-            .map_err(|_| DialFailure::because(Reason::UpstreamIdentity, CA_EXPIRED))?;
+            .map_err(|_| DialFailure::from_detail(Reason::UpstreamIdentity, CA_EXPIRED))?;
         let mut configs = self.external.borrow_mut();
         if configs.len() >= 64 {
             configs.clear();
         }
-        configs.insert(key, (Arc::clone(&config), until));
+        configs.insert(key, (Arc::clone(&config), valid_until));
         Ok(config)
     }
 }
@@ -162,33 +162,33 @@ async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     addr: SocketAddr,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Stream, DialFailure> {
     let needs_http2 = config.alpn_protocols == [ALPN_HTTP2];
     let connecting = TlsConnector::from(config).connect(name, stream);
-    let failed = match tokio::time::timeout(deadline, connecting).await {
-        Err(_) => HandshakeFailure::Timeout,
+    let failure = match tokio::time::timeout(timeout, connecting).await {
+        Err(_) => HandshakeError::Timeout,
         Ok(Ok(tls)) => {
             let stream = Stream::TlsClient(Box::new(tls), None);
             if needs_http2 && stream.alpn() != Some(ALPN_HTTP2) {
-                return Err(DialFailure::at(Reason::UpstreamMalformed, addr).detailed(NO_HTTP2));
+                return Err(DialFailure::for_addr(Reason::UpstreamMalformed, addr).with_detail(NO_HTTP2));
             }
             return Ok(stream);
         }
         Ok(Err(error)) => {
             tracing::debug!(%addr, %error, "TLS to the upstream failed");
-            HandshakeFailure::from_io(&error)
+            HandshakeError::from_io(&error)
         }
     };
-    Err(DialFailure::at(reason_of(failed), addr).detailed(failed.as_str()))
+    Err(DialFailure::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))
 }
 
-fn reason_of(failure: HandshakeFailure) -> Reason {
+fn failure_reason(failure: HandshakeError) -> Reason {
     match failure {
-        HandshakeFailure::NoSvid => Reason::EndpointNotReady,
-        HandshakeFailure::Timeout => Reason::UpstreamTimeout,
-        HandshakeFailure::Closed => Reason::UpstreamClosed,
-        HandshakeFailure::Protocol => Reason::UpstreamMalformed,
+        HandshakeError::NoSvid => Reason::EndpointNotReady,
+        HandshakeError::Timeout => Reason::UpstreamTimeout,
+        HandshakeError::Closed => Reason::UpstreamClosed,
+        HandshakeError::Protocol => Reason::UpstreamMalformed,
         _ => Reason::UpstreamIdentity,
     }
 }
@@ -200,17 +200,17 @@ mod tests {
     use crate::identity::{TrustBundles, TrustDomain};
 
     #[test]
-    fn callers_and_callees_that_are_gone_take_no_memory_without_end() {
+    fn bounds_workload_config_cache() {
         let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());
-        let originator = Originator::new(Arc::new(TrustCell::from_pointee(trust)), Versions::Tls13);
-        let call = |caller: &Endpoint, number: usize| {
+        let originator = TlsOriginator::new(Arc::new(TrustCell::from_pointee(trust)), TlsVersions::Tls13);
+        let cache_len_after_call = |caller: &Endpoint, number: usize| {
             let callee = SpiffeId::new(format!("spiffe://nova.test/t/t/w/job-{number}")).expect("an ID");
             assert!(originator.workload_config(caller, &callee, &[ALPN_HTTP2]).is_ok());
             originator.workloads.borrow().len()
         };
         let caller = endpoint("a", "10.0.0.1", 3);
-        assert!((0..2 * MOST_TO_WORKLOADS).all(|number| call(&caller, number) <= MOST_TO_WORKLOADS));
+        assert!((0..2 * MAX_WORKLOAD_CONFIGS).all(|number| cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS));
         drop(caller);
-        assert_eq!(call(&endpoint("b", "10.0.0.2", 4), 0), 1);
+        assert_eq!(cache_len_after_call(&endpoint("b", "10.0.0.2", 4), 0), 1);
     }
 }

@@ -9,17 +9,17 @@ use super::Endpoint;
 use crate::limits::flow::Flow;
 
 /// A piece is at most what the rate gives in this fraction of a second, so that turns come often.
-const PIECES_PER_SECOND: u64 = 32;
+const CHUNKS_PER_SECOND: u64 = 32;
 /// Smallest and largest piece: turns for less cost more than they even out, and a read gives no more.
-const PIECE: std::ops::RangeInclusive<u64> = 1024..=64 * 1024;
+const CHUNK_SIZE_RANGE: std::ops::RangeInclusive<u64> = 1024..=64 * 1024;
 
 /// An endpoint's rate for one direction. Each direction has the whole rate.
-pub struct Pace {
+pub struct BandwidthLimiter {
     endpoint: Arc<Endpoint>,
     flow: Flow,
 }
 
-impl Pace {
+impl BandwidthLimiter {
     /// The endpoint's pace for the direction `flow`.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>, flow: Flow) -> Self {
@@ -28,16 +28,16 @@ impl Pace {
 
     /// Most bytes to charge at a time; `None`: there is no rate now.
     #[must_use]
-    pub fn piece(&self) -> Option<usize> {
+    pub fn chunk_size(&self) -> Option<usize> {
         let rate = self.endpoint.bytes_per_second();
-        let piece = (rate / PIECES_PER_SECOND).clamp(*PIECE.start(), *PIECE.end());
-        (rate > 0).then(|| usize::try_from(piece).unwrap_or(usize::MAX))
+        let chunk_size = (rate / CHUNKS_PER_SECOND).clamp(*CHUNK_SIZE_RANGE.start(), *CHUNK_SIZE_RANGE.end());
+        (rate > 0).then(|| usize::try_from(chunk_size).unwrap_or(usize::MAX))
     }
 
     /// Charges `bytes`, and says how long to wait before they are sent on.
     #[must_use]
     pub fn charge(&self, bytes: usize) -> Duration {
-        self.endpoint.charge(self.flow, bytes as u64)
+        self.endpoint.charge_bytes(self.flow, bytes as u64)
     }
 }
 
@@ -47,11 +47,11 @@ mod tests {
     use crate::endpoint::table::tests::endpoint;
 
     #[test]
-    fn each_direction_has_the_full_rate() {
+    fn limits_directions_independently() {
         let mut spec = Arc::unwrap_or_clone(endpoint("a", "10.0.0.1", 3).spec());
         spec.limits.bytes_per_second = 1000;
         let endpoint = Endpoint::new(spec);
-        assert!(Pace::new(&endpoint, Flow::ToGuest).charge(1_000_000) > Duration::ZERO);
-        assert_eq!(Pace::new(&endpoint, Flow::FromGuest).charge(1000), Duration::ZERO);
+        assert!(BandwidthLimiter::new(&endpoint, Flow::ToGuest).charge(1_000_000) > Duration::ZERO);
+        assert_eq!(BandwidthLimiter::new(&endpoint, Flow::FromGuest).charge(1000), Duration::ZERO);
     }
 }

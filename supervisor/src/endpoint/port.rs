@@ -11,7 +11,7 @@ pub enum PortStage {
     /// Callers are accepted.
     Open,
     /// The other instance takes new ones. Open connections go on, but for those that can begin anew after any request.
-    Left,
+    HandedOver,
     /// No new connections; what is asked for on open ones finishes.
     Draining,
     /// Everything that is still open is cut.
@@ -46,9 +46,9 @@ impl OpenPort {
     }
 
     /// Resolves when the port has reached `stage`.
-    pub async fn until(&self, stage: PortStage) {
-        let mut watched = self.stage.clone();
-        if watched.wait_for(|now| *now >= stage).await.is_err() {
+    pub async fn wait_for(&self, stage: PortStage) {
+        let mut rx = self.stage.clone();
+        if rx.wait_for(|current| *current >= stage).await.is_err() {
             // Nobody can end the port any more: it ends with its endpoint.
             std::future::pending().await
         }
@@ -58,7 +58,7 @@ impl OpenPort {
 /// Whether `new` stands in the place of `old` (same number or name) but has another mode or protocol. Connections to
 /// `old` must then end, since they could not have come to `new` in the same way.
 #[must_use]
-pub fn takes_place_of(new: &Port, old: &Port) -> bool {
-    let is_there = new.port == old.port || new.name == old.name;
-    is_there && (new.mode != old.mode || new.protocol != old.protocol)
+pub fn is_incompatible_replacement(new: &Port, old: &Port) -> bool {
+    let is_same_port = new.port == old.port || new.name == old.name;
+    is_same_port && (new.mode != old.mode || new.protocol != old.protocol)
 }

@@ -13,13 +13,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::{Endpoint, NoRoom};
-use crate::limits::budget::Place;
+use super::{Endpoint, AdmissionError};
+use crate::limits::budget::BudgetPool;
 
 /// What one caller's connection may open to the other side.
-pub struct Quota {
+pub struct UpstreamQuota {
     endpoint: Arc<Endpoint>,
-    own_in_use: Cell<bool>,
+    admission_in_use: Cell<bool>,
 }
 
 /// The right to one connection to the other side; given back when dropped.
@@ -31,42 +31,42 @@ pub struct Lease(ChargedTo);
 pub struct SharedLease(Rc<RefCell<Option<Lease>>>);
 
 /// One of an endpoint's spare descriptors; given back when dropped.
-pub(super) struct Spare(Arc<Endpoint>);
+pub(super) struct SpareDescriptor(Arc<Endpoint>);
 
 enum ChargedTo {
-    Caller(Rc<Quota>),
-    Spare(#[allow(dead_code, reason = "held for its Drop")] Spare),
-    Place(Arc<Endpoint>, Place),
+    Client(Rc<UpstreamQuota>),
+    Spare(#[allow(dead_code, reason = "held for its Drop")] SpareDescriptor),
+    Budget(Arc<Endpoint>, BudgetPool),
 }
 
-impl Quota {
+impl UpstreamQuota {
     /// For a caller's connection that has its place in the budget.
     #[must_use]
     pub fn new(endpoint: &Arc<Endpoint>) -> Rc<Self> {
-        Rc::new(Self { endpoint: Arc::clone(endpoint), own_in_use: Cell::new(false) })
+        Rc::new(Self { endpoint: Arc::clone(endpoint), admission_in_use: Cell::new(false) })
     }
 
     /// Takes a lease for a connection that ends with its exchange, unless a pool takes it.
     ///
     /// # Errors
     /// When both the endpoint's part of the budget and the part that all endpoints share are used up.
-    pub fn take(self: &Rc<Self>) -> Result<Lease, NoRoom> {
-        if self.own_in_use.replace(true) {
-            return self.take_shared();
+    pub fn acquire(self: &Rc<Self>) -> Result<Lease, AdmissionError> {
+        if self.admission_in_use.replace(true) {
+            return self.acquire_shared();
         }
-        Ok(Lease(ChargedTo::Caller(Rc::clone(self))))
+        Ok(Lease(ChargedTo::Client(Rc::clone(self))))
     }
 
     /// Takes a lease for a connection that may outlast the caller's connection.
     ///
     /// # Errors
     /// As [`Quota::take`].
-    pub fn take_shared(&self) -> Result<Lease, NoRoom> {
-        if let Some(spare) = Spare::take(&self.endpoint) {
+    pub fn acquire_shared(&self) -> Result<Lease, AdmissionError> {
+        if let Some(spare) = SpareDescriptor::try_acquire(&self.endpoint) {
             return Ok(Lease(ChargedTo::Spare(spare)));
         }
-        let place = self.endpoint.share.take().ok_or(NoRoom::Process)?;
-        Ok(Lease(ChargedTo::Place(Arc::clone(&self.endpoint), place)))
+        let pool = self.endpoint.share.try_acquire().ok_or(AdmissionError::Process)?;
+        Ok(Lease(ChargedTo::Budget(Arc::clone(&self.endpoint), pool)))
     }
 }
 
@@ -75,11 +75,11 @@ impl Lease {
     ///
     /// # Errors
     /// The unchanged lease, when no spare is left: the connection must be closed.
-    pub fn idle(self) -> Result<Self, Self> {
+    pub fn into_idle(self) -> Result<Self, Self> {
         let spare = match &self.0 {
             ChargedTo::Spare(_) => return Ok(self),
-            ChargedTo::Caller(quota) => Spare::take(&quota.endpoint),
-            ChargedTo::Place(endpoint, _) => Spare::take(endpoint),
+            ChargedTo::Client(quota) => SpareDescriptor::try_acquire(&quota.endpoint),
+            ChargedTo::Budget(endpoint, _) => SpareDescriptor::try_acquire(endpoint),
         };
         spare.map(|spare| Self(ChargedTo::Spare(spare))).ok_or(self)
     }
@@ -88,10 +88,10 @@ impl Lease {
     ///
     /// # Errors
     /// As [`Quota::take`].
-    pub fn into_shared(self) -> Result<Self, NoRoom> {
+    pub fn into_shared(self) -> Result<Self, AdmissionError> {
         match &self.0 {
-            ChargedTo::Caller(quota) => quota.take_shared(),
-            ChargedTo::Spare(_) | ChargedTo::Place(..) => Ok(self),
+            ChargedTo::Client(quota) => quota.acquire_shared(),
+            ChargedTo::Spare(_) | ChargedTo::Budget(..) => Ok(self),
         }
     }
 }
@@ -105,39 +105,39 @@ impl SharedLease {
 
     /// Whether the caller's own place pays for the lease.
     #[must_use]
-    pub fn is_callers(&self) -> bool {
-        matches!(&*self.0.borrow(), Some(Lease(ChargedTo::Caller(_))))
+    pub fn is_charged_to_client(&self) -> bool {
+        matches!(&*self.0.borrow(), Some(Lease(ChargedTo::Client(_))))
     }
 
     /// As [`Lease::idle`]; false when the connection must be closed.
     #[must_use]
-    pub fn idle(&self) -> bool {
-        let idle = self.0.take().map(Lease::idle);
-        let is_idle = matches!(idle, Some(Ok(_)));
-        self.0.replace(idle.map(|idle| idle.unwrap_or_else(|lease| lease)));
+    pub fn mark_idle(&self) -> bool {
+        let result = self.0.take().map(Lease::into_idle);
+        let is_idle = matches!(result, Some(Ok(_)));
+        self.0.replace(result.map(|result| result.unwrap_or_else(|lease| lease)));
         is_idle
     }
 }
 
-impl Spare {
+impl SpareDescriptor {
     /// A spare descriptor, if the endpoint has any left.
-    pub(super) fn take(endpoint: &Arc<Endpoint>) -> Option<Self> {
-        endpoint.share.take_spare().then(|| Self(Arc::clone(endpoint)))
+    pub(super) fn try_acquire(endpoint: &Arc<Endpoint>) -> Option<Self> {
+        endpoint.share.try_acquire_spare().then(|| Self(Arc::clone(endpoint)))
     }
 }
 
-impl Drop for Spare {
+impl Drop for SpareDescriptor {
     fn drop(&mut self) {
-        self.0.share.give_back_spare();
+        self.0.share.release_spare();
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         match &self.0 {
-            ChargedTo::Caller(quota) => quota.own_in_use.set(false),
+            ChargedTo::Client(quota) => quota.admission_in_use.set(false),
             ChargedTo::Spare(_) => {}
-            ChargedTo::Place(endpoint, place) => endpoint.share.give_back(*place),
+            ChargedTo::Budget(endpoint, pool) => endpoint.share.release(*pool),
         }
     }
 }
@@ -147,57 +147,57 @@ mod tests {
     use super::*;
     use crate::endpoint::EndpointSpec;
     use crate::endpoint::table::tests::endpoint;
-    use crate::limits::budget::Budget;
+    use crate::limits::budget::ConnectionBudget;
 
     /// An endpoint with 12 places and 4 spares.
-    fn alone() -> Arc<Endpoint> {
-        let budget = Budget::of(32, usize::MAX);
-        Endpoint::within(&budget, EndpointSpec::clone(&endpoint("a", "10.0.0.1", 3).spec()))
+    fn small_endpoint() -> Arc<Endpoint> {
+        let budget = ConnectionBudget::from_limits(32, usize::MAX);
+        Endpoint::with_budget(&budget, EndpointSpec::clone(&endpoint("a", "10.0.0.1", 3).spec()))
     }
 
-    fn all(quota: &Rc<Quota>) -> Vec<Lease> {
-        std::iter::from_fn(|| quota.take().ok()).collect()
+    fn acquire_all(quota: &Rc<UpstreamQuota>) -> Vec<Lease> {
+        std::iter::from_fn(|| quota.acquire().ok()).collect()
     }
 
     #[test]
-    fn what_one_caller_opens_is_bounded_by_its_endpoints_part_and_comes_back() {
-        let endpoint = alone();
-        let quota = Quota::new(&endpoint);
-        let held = all(&quota);
+    fn bounds_and_releases_leases() {
+        let endpoint = small_endpoint();
+        let quota = UpstreamQuota::new(&endpoint);
+        let held = acquire_all(&quota);
         assert_eq!(held.len(), 1 + 4 + 12);
-        assert!(endpoint.take_connection().is_err(), "the places are used up");
-        assert_eq!(all(&Quota::new(&endpoint)).len(), 1, "what comes with a caller's own place");
+        assert!(endpoint.try_admit().is_err(), "the places are used up");
+        assert_eq!(acquire_all(&UpstreamQuota::new(&endpoint)).len(), 1, "what comes with a caller's own place");
         drop(held);
-        assert!(endpoint.take_connection().is_ok());
-        assert_eq!(all(&quota).len(), 17);
+        assert!(endpoint.try_admit().is_ok());
+        assert_eq!(acquire_all(&quota).len(), 17);
     }
 
     #[test]
-    fn what_is_kept_with_a_connection_is_given_back_with_it_whoever_used_it() {
-        let endpoint = alone();
-        let quota = Quota::new(&endpoint);
-        let (used, connection) = {
-            let kept = SharedLease::new(quota.take().expect("its own"));
-            (kept.clone(), kept)
+    fn releases_shared_lease_with_last_holder() {
+        let endpoint = small_endpoint();
+        let quota = UpstreamQuota::new(&endpoint);
+        let (user, connection) = {
+            let lease = SharedLease::new(quota.acquire().expect("its own"));
+            (lease.clone(), lease)
         };
-        drop(used);
-        assert!(quota.own_in_use.get(), "the connection is not closed yet");
-        assert!(connection.idle() && !quota.own_in_use.get(), "a spare now");
-        let others: Vec<_> = (0..3).map(|_| Spare::take(&endpoint).expect("a spare")).collect();
-        assert!(Spare::take(&endpoint).is_none());
-        let second = SharedLease::new(quota.take().expect("its own"));
-        assert!(!second.idle() && quota.own_in_use.get(), "no spare is left: closed, and counted until then");
+        drop(user);
+        assert!(quota.admission_in_use.get(), "the connection is not closed yet");
+        assert!(connection.mark_idle() && !quota.admission_in_use.get(), "a spare now");
+        let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).expect("a spare")).collect();
+        assert!(SpareDescriptor::try_acquire(&endpoint).is_none());
+        let second = SharedLease::new(quota.acquire().expect("its own"));
+        assert!(!second.mark_idle() && quota.admission_in_use.get(), "no spare is left: closed, and counted until then");
         drop((others, connection, second));
-        assert!(Spare::take(&endpoint).is_some() && !quota.own_in_use.get());
+        assert!(SpareDescriptor::try_acquire(&endpoint).is_some() && !quota.admission_in_use.get());
     }
 
     #[test]
-    fn what_waits_in_a_pool_takes_no_place_of_a_caller() {
-        let endpoint = alone();
-        let idle: Vec<_> = all(&Quota::new(&endpoint)).into_iter().filter_map(|held| held.idle().ok()).collect();
+    fn idle_leases_leave_budget_for_clients() {
+        let endpoint = small_endpoint();
+        let idle: Vec<_> = acquire_all(&UpstreamQuota::new(&endpoint)).into_iter().filter_map(|lease| lease.into_idle().ok()).collect();
         assert_eq!(idle.len(), 4, "the spares");
-        let callers: Vec<_> = std::iter::from_fn(|| endpoint.take_connection().ok()).collect();
-        assert_eq!(callers.len(), 12);
-        assert!(Quota::new(&endpoint).take().is_ok_and(|held| held.into_shared().is_err()));
+        let clients: Vec<_> = std::iter::from_fn(|| endpoint.try_admit().ok()).collect();
+        assert_eq!(clients.len(), 12);
+        assert!(UpstreamQuota::new(&endpoint).acquire().is_ok_and(|lease| lease.into_shared().is_err()));
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Most rows that are kept: a source with more of them invents pods.
-const MAX_ROWS: usize = 4096;
+const MAX_REJECTIONS: usize = 4096;
 
 /// A row that was refused. What was served of the pod before stays.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct EndpointRejection {
     /// Pod uid as sent.
     pub pod: String,
     /// Generation as sent.
@@ -21,55 +21,55 @@ pub struct Refusal {
     pub message: String,
 }
 
-impl Refusal {
+impl EndpointRejection {
     /// Phase of a row that is refused for good; others wait for something.
     pub const REJECTED: &str = "REJECTED";
 }
 
 /// All rows that are refused now.
 #[derive(Default)]
-pub struct Refusals(Mutex<Inner>);
+pub struct EndpointRejections(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    rows: BTreeMap<String, Refusal>,
-    source: Option<String>,
+    by_pod: BTreeMap<String, EndpointRejection>,
+    source_error: Option<String>,
 }
 
-impl Refusals {
+impl EndpointRejections {
     /// Every refused row, by pod.
     #[must_use]
-    pub fn rows(&self) -> Vec<Refusal> {
-        self.lock().rows.values().cloned().collect()
+    pub fn list(&self) -> Vec<EndpointRejection> {
+        self.lock().by_pod.values().cloned().collect()
     }
 
     /// Why the source as a whole is not followed.
     #[must_use]
-    pub fn of_source(&self) -> Option<String> {
-        self.lock().source.clone()
+    pub fn source_error(&self) -> Option<String> {
+        self.lock().source_error.clone()
     }
 
     /// Notes why the source as a whole is not followed; `None`: it is followed.
-    pub fn note_source(&self, problem: Option<String>) {
-        self.lock().source = problem;
+    pub fn set_source_error(&self, error: Option<String>) {
+        self.lock().source_error = error;
     }
 
     /// Notes a refused row.
-    pub fn insert(&self, refusal: Refusal) {
+    pub fn insert(&self, rejection: EndpointRejection) {
         let mut inner = self.lock();
-        if inner.rows.len() < MAX_ROWS || inner.rows.contains_key(&refusal.pod) {
-            inner.rows.insert(refusal.pod.clone(), refusal);
+        if inner.by_pod.len() < MAX_REJECTIONS || inner.by_pod.contains_key(&rejection.pod) {
+            inner.by_pod.insert(rejection.pod.clone(), rejection);
         }
     }
 
     /// Forgets the refused row of a pod, which has another row now, or none.
     pub fn remove(&self, pod: &str) {
-        self.lock().rows.remove(pod);
+        self.lock().by_pod.remove(pod);
     }
 
     /// Forgets all refused rows: every pod has another row now, or none.
     pub fn clear(&self) {
-        self.lock().rows.clear();
+        self.lock().by_pod.clear();
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -9,16 +9,16 @@ use nova_proto::ids::PodUid;
 use tokio::sync::watch;
 
 use super::Endpoint;
-use super::refusals::Refusals;
-use super::shards::Shards;
-use crate::limits::budget::Budget;
+use super::refusals::EndpointRejections;
+use super::shards::ShardedMap;
+use crate::limits::budget::ConnectionBudget;
 
 /// A snapshot of all endpoints, replaced as a whole.
 #[derive(Default, Clone)]
 pub struct Endpoints {
-    by_pod: Shards<PodUid, Arc<Endpoint>>,
+    by_pod: ShardedMap<PodUid, Arc<Endpoint>>,
     /// An address never changes within a generation, so this needs no update in place.
-    by_ip: Shards<IpAddr, Arc<Endpoint>>,
+    by_ip: ShardedMap<IpAddr, Arc<Endpoint>>,
 }
 
 impl Endpoints {
@@ -57,20 +57,20 @@ impl Endpoints {
         self.by_pod.values().next().is_none()
     }
 
-    fn put(&mut self, endpoint: &Arc<Endpoint>) {
+    fn insert(&mut self, endpoint: &Arc<Endpoint>) {
         let spec = endpoint.spec();
-        self.take(&spec.pod_uid);
+        self.remove(&spec.pod_uid);
         self.by_pod.insert(spec.pod_uid.clone(), Arc::clone(endpoint));
         for ip in spec.ips() {
             self.by_ip.insert(ip, Arc::clone(endpoint));
         }
     }
 
-    fn take(&mut self, pod: &PodUid) {
-        let Some(gone) = self.by_pod.remove(pod) else { return };
-        for ip in gone.spec().ips() {
+    fn remove(&mut self, pod: &PodUid) {
+        let Some(removed) = self.by_pod.remove(pod) else { return };
+        for ip in removed.spec().ips() {
             // Another pod may own the address by now.
-            if self.by_ip.get(&ip).is_some_and(|owner| Arc::ptr_eq(owner, &gone)) {
+            if self.by_ip.get(&ip).is_some_and(|owner| Arc::ptr_eq(owner, &removed)) {
                 self.by_ip.remove(&ip);
             }
         }
@@ -79,53 +79,53 @@ impl Endpoints {
 
 /// The table itself, and what its endpoints share.
 pub struct EndpointTable {
-    now: ArcSwap<Endpoints>,
-    budget: Arc<Budget>,
-    refusals: Refusals,
-    is_filled: watch::Sender<bool>,
+    current: ArcSwap<Endpoints>,
+    budget: Arc<ConnectionBudget>,
+    rejections: EndpointRejections,
+    is_synced: watch::Sender<bool>,
 }
 
 impl Default for EndpointTable {
     fn default() -> Self {
-        Self::within(Budget::unlimited())
+        Self::with_budget(ConnectionBudget::unlimited())
     }
 }
 
 impl EndpointTable {
     /// An empty table whose endpoints share `budget`.
     #[must_use]
-    pub fn within(budget: Arc<Budget>) -> Self {
-        Self { now: ArcSwap::default(), budget, refusals: Refusals::default(), is_filled: watch::Sender::new(false) }
+    pub fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
+        Self { current: ArcSwap::default(), budget, rejections: EndpointRejections::default(), is_synced: watch::Sender::new(false) }
     }
 
     /// The budget that the endpoints share.
     #[must_use]
-    pub fn budget(&self) -> &Arc<Budget> {
+    pub fn budget(&self) -> &Arc<ConnectionBudget> {
         &self.budget
     }
 
     /// Endpoints that were asked for and refused.
     #[must_use]
-    pub fn refusals(&self) -> &Refusals {
-        &self.refusals
+    pub fn rejections(&self) -> &EndpointRejections {
+        &self.rejections
     }
 
     /// Notes that the table has all endpoints of a snapshot.
-    pub fn note_filled(&self) {
-        self.is_filled.send_replace(true);
+    pub fn mark_synced(&self) {
+        self.is_synced.send_replace(true);
     }
 
     /// Resolves when the table has had a snapshot; at once if it had one before.
-    pub async fn until_filled(&self) {
-        let mut is_filled = self.is_filled.subscribe();
+    pub async fn until_synced(&self) {
+        let mut is_synced = self.is_synced.subscribe();
         // The sender lives as long as this table.
-        let _ = is_filled.wait_for(|is_filled| *is_filled).await;
+        let _ = is_synced.wait_for(|is_synced| *is_synced).await;
     }
 
     /// The endpoints as of now.
     #[must_use]
     pub fn load(&self) -> Arc<Endpoints> {
-        self.now.load_full()
+        self.current.load_full()
     }
 
     /// Adds or replaces the endpoint of its pod.
@@ -135,18 +135,18 @@ impl EndpointTable {
 
     /// Adds or replaces several endpoints; the table is replaced once.
     pub fn insert_all<'a>(&self, endpoints: impl IntoIterator<Item = &'a Arc<Endpoint>> + Clone) {
-        self.now.rcu(|now| {
-            let mut next = Endpoints::clone(now);
-            endpoints.clone().into_iter().for_each(|endpoint| next.put(endpoint));
+        self.current.rcu(|current| {
+            let mut next = Endpoints::clone(current);
+            endpoints.clone().into_iter().for_each(|endpoint| next.insert(endpoint));
             next
         });
     }
 
     /// Removes the endpoint of a pod.
     pub fn remove(&self, pod: &PodUid) {
-        self.now.rcu(|now| {
-            let mut next = Endpoints::clone(now);
-            next.take(pod);
+        self.current.rcu(|current| {
+            let mut next = Endpoints::clone(current);
+            next.remove(pod);
             next
         });
     }
@@ -188,49 +188,49 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_removed_endpoint_is_found_by_nothing() {
+    fn removes_endpoint_from_all_indexes() {
         let table = EndpointTable::default();
         let a = endpoint("a", "10.0.0.1", 3);
         table.insert(&a);
         table.remove(&a.spec().pod_uid);
-        let now = table.load();
-        assert!(now.by_ip("10.0.0.1".parse().expect("valid")).is_none());
-        assert!(now.by_cid(3).is_none() && now.is_empty());
+        let current = table.load();
+        assert!(current.by_ip("10.0.0.1".parse().expect("valid")).is_none());
+        assert!(current.by_cid(3).is_none() && current.is_empty());
     }
 
     #[test]
-    fn an_endpoint_is_found_by_either_of_its_addresses_and_by_none_when_it_is_gone() {
+    fn indexes_both_addresses() {
         let table = EndpointTable::default();
         let spec = endpoint("a", "10.0.0.1", 3).spec();
         let other = "fd00::1".parse().expect("valid");
-        let both = Endpoint::new(EndpointSpec { other_ip: Some(other), ..EndpointSpec::clone(&spec) });
-        table.insert(&both);
+        let dual_stack = Endpoint::new(EndpointSpec { other_ip: Some(other), ..EndpointSpec::clone(&spec) });
+        table.insert(&dual_stack);
         assert!(table.load().by_ip(spec.ip).is_some() && table.load().by_ip(other).is_some());
         table.remove(&spec.pod_uid);
         assert!(table.load().by_ip(spec.ip).is_none() && table.load().by_ip(other).is_none());
     }
 
     #[test]
-    fn removing_the_old_owner_of_an_address_leaves_the_new_one() {
+    fn keeps_reassigned_address_on_removal() {
         let table = EndpointTable::default();
         let (old, new) = (endpoint("a", "10.0.0.1", 3), endpoint("b", "10.0.0.1", 4));
         table.insert(&old);
         table.insert(&new);
         table.remove(&old.spec().pod_uid);
-        let now = table.load();
-        let owner = now.by_ip("10.0.0.1".parse().expect("valid")).expect("b owns it");
+        let current = table.load();
+        let owner = current.by_ip("10.0.0.1".parse().expect("valid")).expect("b owns it");
         assert!(Arc::ptr_eq(owner, &new));
     }
 
     #[test]
-    fn a_new_generation_takes_the_old_ones_place_also_by_address() {
+    fn replaces_old_generation_in_ip_index() {
         let table = EndpointTable::default();
         table.insert(&endpoint("a", "10.0.0.1", 3));
         let next = endpoint("a", "10.0.0.2", 3);
         table.insert(&next);
-        let now = table.load();
-        assert_eq!(now.len(), 1);
-        assert!(now.by_ip("10.0.0.1".parse().expect("valid")).is_none());
-        assert!(now.by_cid(3).is_some_and(|found| Arc::ptr_eq(found, &next)));
+        let current = table.load();
+        assert_eq!(current.len(), 1);
+        assert!(current.by_ip("10.0.0.1".parse().expect("valid")).is_none());
+        assert!(current.by_cid(3).is_some_and(|found| Arc::ptr_eq(found, &next)));
     }
 }

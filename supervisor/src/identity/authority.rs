@@ -11,14 +11,14 @@ use x509_parser::time::ASN1Time;
 use super::constraints::NameConstraints;
 
 /// A CA that may issue certificates for one purpose at one time.
-pub(super) struct Authority<'a> {
+pub(super) struct ValidatedCa<'a> {
     pub(super) constraints: NameConstraints<'a>,
     /// How many intermediates may follow, not counting self-issued ones.
     pub(super) path_length: Option<u32>,
     pub(super) signs_crls: bool,
 }
 
-impl<'a> Authority<'a> {
+impl<'a> ValidatedCa<'a> {
     /// Checks everything about a CA except its signature. It must be valid at one of `times`.
     ///
     /// A root of the web PKI has no `certificate`, only name constraints.
@@ -39,7 +39,7 @@ impl<'a> Authority<'a> {
         check_purpose(certificate, usage)?;
         let basic = certificate.basic_constraints().map_err(|_| Error::BadDer)?;
         let basic = basic.filter(|basic| basic.value.ca).ok_or(Error::EndEntityUsedAsCa)?;
-        let key_usage = certificate.key_usage().map_err(|_| Error::BadDer)?.map(|found| found.value);
+        let key_usage = certificate.key_usage().map_err(|_| Error::BadDer)?.map(|extension| extension.value);
         if key_usage.is_some_and(|usage| !usage.key_cert_sign()) {
             return Err(Error::EndEntityUsedAsCa);
         }
@@ -49,7 +49,7 @@ impl<'a> Authority<'a> {
 }
 
 fn check_validity(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> {
-    let unix = |at: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(at.timestamp().try_into().unwrap_or(0)));
+    let unix = |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
     let (not_before, not_after) = (unix(certificate.validity().not_before), unix(certificate.validity().not_after));
     if time < not_before {
         return Err(Error::CertNotValidYet { time, not_before });
@@ -60,7 +60,7 @@ fn check_validity(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(
 /// Rejects a critical extension that may restrict the CA in a way that is not enforced (RFC 5280, Section 4.2).
 fn check_critical_extensions(certificate: &X509Certificate<'_>) -> Result<(), Error> {
     let mut critical = certificate.extensions().iter().filter(|extension| extension.critical);
-    let are_known = critical.all(|extension| {
+    let all_known = critical.all(|extension| {
         matches!(
             extension.parsed_extension(),
             ParsedExtension::BasicConstraints(_)
@@ -76,13 +76,13 @@ fn check_critical_extensions(certificate: &X509Certificate<'_>) -> Result<(), Er
                 | ParsedExtension::PolicyConstraints(PolicyConstraints { require_explicit_policy: None, .. })
         )
     });
-    if are_known { Ok(()) } else { Err(Error::UnsupportedCriticalExtension) }
+    if all_known { Ok(()) } else { Err(Error::UnsupportedCriticalExtension) }
 }
 
 fn check_purpose(certificate: &X509Certificate<'_>, required: KeyUsage) -> Result<(), Error> {
-    let Some(found) = certificate.extended_key_usage().map_err(|_| Error::BadDer)? else { return Ok(()) };
-    let is_listed = if required == KeyUsage::client_auth() { found.value.client_auth } else { found.value.server_auth };
-    if is_listed || found.value.any {
+    let Some(extension) = certificate.extended_key_usage().map_err(|_| Error::BadDer)? else { return Ok(()) };
+    let is_listed = if required == KeyUsage::client_auth() { extension.value.client_auth } else { extension.value.server_auth };
+    if is_listed || extension.value.any {
         return Ok(());
     }
     Err(Error::RequiredEkuNotFoundContext(RequiredEkuNotFoundContext { required, present: Vec::new() }))

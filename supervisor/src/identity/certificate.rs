@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
-use super::disk::{Access, name, read};
+use super::disk::{FileAccess, display_path, read};
 use super::leaf::{parse_certificate, system_time};
 use super::locked_key::LockedKey;
 use super::{IdentityError, pem};
@@ -29,10 +29,10 @@ impl ServerCertificate {
     /// When a file cannot be read or others may read the key, the two do not belong together, or the leaf is not one that a
     /// server may have.
     pub fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
-        let certificates = pem::certificates(&name(chain), &read(chain, Access::Public)?)?;
-        let (not_before, not_after) = check_leaf(&name(chain), &certificates)?;
-        let secret = pem::any_private_key(&name(key), &read(key, Access::Secret)?)?;
-        let mismatch = |problem: String| IdentityError::KeyMismatch { what: name(chain), problem };
+        let certificates = pem::certificates(&display_path(chain), &read(chain, FileAccess::Public)?)?;
+        let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;
+        let secret = pem::any_private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
+        let mismatch = |reason: String| IdentityError::KeyMismatch { origin: display_path(chain), reason };
         let certified_key = CertifiedKey::new(certificates, Arc::new(LockedKey::new(&secret.0).map_err(mismatch)?));
         certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
         Ok(Self { certified_key: Arc::new(certified_key), not_before, not_after })
@@ -45,17 +45,17 @@ impl ServerCertificate {
     }
 }
 
-fn check_leaf(what: &str, chain: &[CertificateDer<'static>]) -> Result<(SystemTime, SystemTime), IdentityError> {
-    let refuse = |problem: &str| IdentityError::NotAServer { what: what.to_owned(), problem: problem.to_owned() };
-    let leaf = chain.first().ok_or_else(|| refuse("the chain is empty"))?;
-    let leaf = parse_certificate(leaf).map_err(|error| refuse(&error.to_string()))?;
-    let constraints = leaf.basic_constraints().map_err(|_| refuse("two BasicConstraints extensions"))?;
-    if constraints.is_some_and(|found| found.value.ca) {
-        return Err(refuse("its first certificate is a CA's"));
+fn check_leaf(origin: &str, chain: &[CertificateDer<'static>]) -> Result<(SystemTime, SystemTime), IdentityError> {
+    let reject = |reason: &str| IdentityError::NotAServer { origin: origin.to_owned(), reason: reason.to_owned() };
+    let leaf = chain.first().ok_or_else(|| reject("the chain is empty"))?;
+    let leaf = parse_certificate(leaf).map_err(|error| reject(&error.to_string()))?;
+    let constraints = leaf.basic_constraints().map_err(|_| reject("two BasicConstraints extensions"))?;
+    if constraints.is_some_and(|extension| extension.value.ca) {
+        return Err(reject("its first certificate is a CA's"));
     }
-    let usage = leaf.extended_key_usage().map_err(|_| refuse("extendedKeyUsage is repeated or malformed"))?;
+    let usage = leaf.extended_key_usage().map_err(|_| reject("extendedKeyUsage is repeated or malformed"))?;
     if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
-        return Err(refuse("its extendedKeyUsage excludes servers"));
+        return Err(reject("its extendedKeyUsage excludes servers"));
     }
     let validity = leaf.validity();
     Ok((system_time(validity.not_before), system_time(validity.not_after)))

@@ -22,13 +22,13 @@ const MAX_COMPARISONS: usize = 250_000;
 /// The name constraints of one CA certificate. The default permits every name.
 #[derive(Default)]
 pub(super) struct NameConstraints<'a> {
-    permitted: Vec<Name<'a>>,
-    excluded: Vec<Name<'a>>,
+    permitted: Vec<GeneralName<'a>>,
+    excluded: Vec<GeneralName<'a>>,
 }
 
 /// A GeneralName: its tag and contents.
 #[derive(Clone, Copy)]
-struct Name<'a> {
+struct GeneralName<'a> {
     form: u32,
     value: &'a [u8],
 }
@@ -53,10 +53,10 @@ impl<'a> NameConstraints<'a> {
         if subtrees == 0 {
             return Ok(());
         }
-        let mut names = vec![Name { form: DIRECTORY, value: certificate.subject().as_raw() }];
-        for extension in certificate.extensions().iter().filter(|found| found.oid == OID_X509_EXT_SUBJECT_ALT_NAME) {
+        let mut names = vec![GeneralName { form: DIRECTORY, value: certificate.subject().as_raw() }];
+        for extension in certificate.extensions().iter().filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME) {
             for name in elements(only_element(extension.value)?.data)? {
-                names.push(Name { form: context_tag(&name)?, value: name.data });
+                names.push(GeneralName { form: context_tag(&name)?, value: name.data });
             }
         }
         if subtrees * names.len() > MAX_COMPARISONS {
@@ -67,7 +67,7 @@ impl<'a> NameConstraints<'a> {
 
     /// Returns whether this CA could have issued `name` as a DNS name and, if it is an address, as an IP address.
     pub(super) fn permits_common_name(&self, name: &str) -> bool {
-        let permits = |form, value: &[u8]| self.permits(Name { form, value });
+        let permits = |form, value: &[u8]| self.permits(GeneralName { form, value });
         let as_address = match name.parse() {
             Ok(IpAddr::V4(address)) => permits(IP, &address.octets()),
             Ok(IpAddr::V6(address)) => permits(IP, &address.octets()),
@@ -79,27 +79,27 @@ impl<'a> NameConstraints<'a> {
         as_address && permits(DNS, if is_text { b"_" } else { host })
     }
 
-    fn permits(&self, name: Name<'_>) -> bool {
-        let of_form = |base: &&Name<'_>| base.form == name.form;
-        let mut permitted = self.permitted.iter().filter(of_form).peekable();
+    fn permits(&self, name: GeneralName<'_>) -> bool {
+        let same_form = |base: &&GeneralName<'_>| base.form == name.form;
+        let mut permitted = self.permitted.iter().filter(same_form).peekable();
         let is_permitted = permitted.peek().is_none() || permitted.any(|base| name.is_within(base.value) == Some(true));
-        is_permitted && !self.excluded.iter().filter(of_form).any(|base| name.may_overlap(base.value))
+        is_permitted && !self.excluded.iter().filter(same_form).any(|base| name.may_overlap(base.value))
     }
 }
 
-impl Name<'_> {
+impl GeneralName<'_> {
     /// Returns whether the subtree `base` contains this name, or `None` if the name is malformed or unsupported.
     fn is_within(self, base: &[u8]) -> Option<bool> {
         match self.form {
             DNS => {
                 let host = self.value.strip_prefix(b"*.").unwrap_or(self.value);
-                is_host(host).then(|| self.value.eq_ignore_ascii_case(base) || is_below(self.value, base))
+                is_host(host).then(|| self.value.eq_ignore_ascii_case(base) || is_subdomain(self.value, base))
             }
             URI => {
                 // Unlike a DNS constraint, this one covers subdomains only if it starts with a dot.
                 let host = uri_host(self.value)?;
                 let is_domain = base.first().is_none_or(|first| *first == b'.');
-                Some(if is_domain { is_below(host, base) } else { host.eq_ignore_ascii_case(base) })
+                Some(if is_domain { is_subdomain(host, base) } else { host.eq_ignore_ascii_case(base) })
             }
             IP if matches!(self.value.len(), 4 | 16) => {
                 let (network, mask) = base.split_at(base.len() / 2);
@@ -131,11 +131,11 @@ impl Name<'_> {
     }
 }
 
-fn subtrees<'a>(list: &Any<'a>) -> Result<Vec<Name<'a>>, Error> {
+fn subtrees<'a>(list: &Any<'a>) -> Result<Vec<GeneralName<'a>>, Error> {
     let base = |subtree: &Any<'a>| {
         // RFC 5280 forbids the `minimum` and `maximum` fields.
         let base = only_element(subtree.data)?;
-        let name = Name { form: context_tag(&base)?, value: base.data };
+        let name = GeneralName { form: context_tag(&base)?, value: base.data };
         if name.is_valid_base() { Ok(name) } else { Err(Error::MalformedNameConstraint) }
     };
     let bases: Vec<_> = elements(list.data)?.iter().map(base).collect::<Result<_, _>>()?;
@@ -143,13 +143,13 @@ fn subtrees<'a>(list: &Any<'a>) -> Result<Vec<Name<'a>>, Error> {
 }
 
 fn elements(mut der: &[u8]) -> Result<Vec<Any<'_>>, Error> {
-    let mut all = Vec::new();
+    let mut parsed = Vec::new();
     while !der.is_empty() {
         let (rest, element) = Any::from_der(der).map_err(|_| Error::BadDer)?;
-        all.push(element);
+        parsed.push(element);
         der = rest;
     }
-    Ok(all)
+    Ok(parsed)
 }
 
 fn only_element(der: &[u8]) -> Result<Any<'_>, Error> {
@@ -169,7 +169,7 @@ fn is_host(name: &[u8]) -> bool {
 }
 
 /// Returns whether `host` is a proper subdomain of `domain`. The empty domain contains every host.
-fn is_below(host: &[u8], domain: &[u8]) -> bool {
+fn is_subdomain(host: &[u8], domain: &[u8]) -> bool {
     let domain = domain.strip_prefix(b".").unwrap_or(domain);
     let Some((labels, suffix)) = host.split_at_checked(host.len().wrapping_sub(domain.len())) else { return false };
     domain.is_empty() || (labels.ends_with(b".") && suffix.eq_ignore_ascii_case(domain))
@@ -230,7 +230,7 @@ mod tests {
         ];
         for &(form, base, value, expected) in cases {
             let permits = |list| {
-                NameConstraints::parse(&encode(list, form, base)).expect("well-formed").permits(Name { form, value })
+                NameConstraints::parse(&encode(list, form, base)).expect("well-formed").permits(GeneralName { form, value })
             };
             assert_eq!((permits(0), permits(1)), expected, "{} in {}", value.escape_ascii(), base.escape_ascii());
         }

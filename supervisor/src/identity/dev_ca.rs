@@ -12,8 +12,8 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, UnixTime};
 use zeroize::Zeroizing;
 
-use super::peer::{Usage, verify_against};
-use super::signing::{EcKey, issuer_of, random_hex, set_validity};
+use super::peer::{CertUsage, verify_against};
+use super::signing::{EcKey, load_issuer, random_hex, set_validity};
 use super::{IdentityError, RootSet, pem};
 
 /// The trust domain of everything the dev CA issues.
@@ -21,9 +21,9 @@ pub const DEV_TRUST_DOMAIN: &str = "dev.invalid";
 /// Callers whose clock is a little behind must not refuse what was just issued.
 const BACKDATE: Duration = Duration::from_secs(60);
 /// A CA in memory dies with its process; a year outlives every lab.
-const CA_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
+const CA_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 /// A CA certificate with its key is below 2 KiB; more is not what was meant to be handed over.
-const MAX_INPUT: u64 = 64 * 1024;
+const MAX_INPUT_BYTES: u64 = 64 * 1024;
 
 /// A CA with its key in memory.
 pub struct DevCa {
@@ -33,7 +33,7 @@ pub struct DevCa {
 }
 
 /// A certificate that was just issued, with its key. The key's buffer is overwritten when this is dropped.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// Leaf first. The CA's own certificate is not part of it.
     pub chain: Vec<CertificateDer<'static>>,
     key: Zeroizing<Vec<u8>>,
@@ -52,10 +52,10 @@ impl DevCa {
         params.distinguished_name.push(DnType::CommonName, format!("nova dev CA {}", random_hex()?));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        set_validity(&mut params, now - BACKDATE, now + CA_LIFE);
+        set_validity(&mut params, now - BACKDATE, now + CA_LIFETIME);
         let certificate =
-            params.self_signed(&key).map_err(|_| IdentityError::Crypto { doing: "sign a certificate" })?;
-        Ok(Self { certificate: certificate.into(), issuer: Issuer::new(params, key), not_after: now + CA_LIFE })
+            params.self_signed(&key).map_err(|_| IdentityError::Crypto { operation: "sign a certificate" })?;
+        Ok(Self { certificate: certificate.into(), issuer: Issuer::new(params, key), not_after: now + CA_LIFETIME })
     }
 
     /// Reads a CA (certificate and PKCS#8 key, both PEM) from an inherited descriptor, once. The descriptor is closed.
@@ -63,11 +63,11 @@ impl DevCa {
     /// # Errors
     /// When it cannot be read, or is not a usable CA.
     pub fn from_fd(fd: OwnedFd) -> Result<Self, IdentityError> {
-        let mut text = Zeroizing::new(Vec::with_capacity(MAX_INPUT as usize + 1));
-        let read = std::fs::File::from(fd).take(MAX_INPUT + 1).read_to_end(&mut text);
-        read.map_err(|error| unusable(format!("its descriptor cannot be read ({error})")))?;
-        if text.len() as u64 > MAX_INPUT {
-            return Err(unusable(format!("more than {MAX_INPUT} bytes were handed over")));
+        let mut text = Zeroizing::new(Vec::with_capacity(MAX_INPUT_BYTES as usize + 1));
+        let read = std::fs::File::from(fd).take(MAX_INPUT_BYTES + 1).read_to_end(&mut text);
+        read.map_err(|error| dev_ca_error(format!("its descriptor cannot be read ({error})")))?;
+        if text.len() as u64 > MAX_INPUT_BYTES {
+            return Err(dev_ca_error(format!("more than {MAX_INPUT_BYTES} bytes were handed over")));
         }
         Self::from_pem(&text)
     }
@@ -78,10 +78,10 @@ impl DevCa {
     /// When it is not a valid P-256 CA with its own key.
     pub fn from_pem(text: &[u8]) -> Result<Self, IdentityError> {
         let certificate = pem::certificates("the dev CA", text)?.swap_remove(0);
-        let key = EcKey::from_pkcs8(&pem::private_key("the dev CA", text)?).map_err(unusable)?;
-        let (issuer, not_after) = issuer_of(&certificate, key).map_err(unusable)?;
+        let key = EcKey::from_pkcs8(&pem::private_key("the dev CA", text)?).map_err(dev_ca_error)?;
+        let (issuer, not_after) = load_issuer(&certificate, key).map_err(dev_ca_error)?;
         let ca = Self { issuer, certificate, not_after };
-        ca.prove()?;
+        ca.self_test()?;
         Ok(ca)
     }
 
@@ -89,7 +89,7 @@ impl DevCa {
     ///
     /// # Errors
     /// When the crypto library fails or `dns` is not a DNS name.
-    pub fn issue(&self, id: &SpiffeId, dns: &str, ttl: Duration) -> Result<Issued, IdentityError> {
+    pub fn issue(&self, id: &SpiffeId, dns: &str, ttl: Duration) -> Result<IssuedCertificate, IdentityError> {
         let now = SystemTime::now();
         self.issue_between(id, dns, now - BACKDATE, now + ttl)
     }
@@ -104,12 +104,12 @@ impl DevCa {
         dns: &str,
         not_before: SystemTime,
         not_after: SystemTime,
-    ) -> Result<Issued, IdentityError> {
+    ) -> Result<IssuedCertificate, IdentityError> {
         let key = EcKey::generate()?;
         let params = leaf_params(id, dns, not_before, not_after.min(self.not_after))?;
         let certificate =
-            params.signed_by(&key, &self.issuer).map_err(|_| IdentityError::Crypto { doing: "sign a certificate" })?;
-        Ok(Issued { chain: vec![certificate.into()], key: key.to_pkcs8()? })
+            params.signed_by(&key, &self.issuer).map_err(|_| IdentityError::Crypto { operation: "sign a certificate" })?;
+        Ok(IssuedCertificate { chain: vec![certificate.into()], key: key.to_pkcs8()? })
     }
 
     /// The CA's certificate. Public material: it may be written to a file for callers.
@@ -140,15 +140,15 @@ impl DevCa {
     }
 
     /// Issues and verifies once: what a handed-over CA may have (an odd subject, no keyCertSign, a past end) shows here.
-    fn prove(&self) -> Result<(), IdentityError> {
+    fn self_test(&self) -> Result<(), IdentityError> {
         let id = probe_id()?;
         let probe = self.issue(&id, "probe.nova", BACKDATE)?;
-        verify_against(&self.roots()?, &probe.chain, &id, Usage::Server, UnixTime::now())
-            .map_err(|error| unusable(format!("what it issues does not verify ({error})")))
+        verify_against(&self.roots()?, &probe.chain, &id, CertUsage::Server, UnixTime::now())
+            .map_err(|error| dev_ca_error(format!("what it issues does not verify ({error})")))
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// The chain as PEM, leaf first.
     #[must_use]
     pub fn chain_pem(&self) -> String {
@@ -179,7 +179,7 @@ fn leaf_params(
     not_before: SystemTime,
     not_after: SystemTime,
 ) -> Result<CertificateParams, IdentityError> {
-    let invalid = |_| unusable(format!("{dns:?} cannot be a DNS name"));
+    let invalid = |_| dev_ca_error(format!("{dns:?} cannot be a DNS name"));
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "nova dev");
@@ -196,6 +196,6 @@ fn leaf_params(
     Ok(params)
 }
 
-fn unusable(problem: String) -> IdentityError {
-    IdentityError::DevCa { problem }
+fn dev_ca_error(reason: String) -> IdentityError {
+    IdentityError::DevCa { reason }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use nova_daemon::causes;
-use nova_proto::ids::{InvalidId, SpiffeId};
+use nova_proto::ids::{InvalidIdError, SpiffeId};
 
 use super::{IdentifyError, LeafError};
 
@@ -18,13 +18,13 @@ pub enum IdentityError {
     DevOutsideDevMode,
     /// The dev source was asked for an identity that it does not issue.
     #[error(
-        "the dev identity source issues {issues} and not {asked}; remove trust_domain from the endpoint, or use another source"
+        "the dev identity source issues {issued} and not {requested}; remove trust_domain from the endpoint, or use another source"
     )]
     NotDevIdentity {
         /// What the endpoint declares.
-        asked: SpiffeId,
+        requested: SpiffeId,
         /// What this source issues for that workload.
-        issues: SpiffeId,
+        issued: SpiffeId,
     },
     /// `dev.invalid` in a source that is not `dev`.
     #[error(
@@ -33,35 +33,35 @@ pub enum IdentityError {
     DevDomain,
     /// The endpoint is of another trust domain.
     #[error(
-        "{asked} is not in this node's trust domain {own}; whoever places the endpoint must name this one, as in `trust_domain: {own}` above the placements"
+        "{requested} is not in this node's trust domain {local}; whoever places the endpoint must name this one, as in `trust_domain: {local}` above the placements"
     )]
     ForeignDomain {
         /// What the endpoint declares.
-        asked: SpiffeId,
+        requested: SpiffeId,
         /// The node's trust domain.
-        own: String,
+        local: String,
     },
     /// Not a trust domain name.
     #[error("{0}; a trust domain is lower-case letters, digits, '.', '-' and '_', without spiffe://")]
-    TrustDomain(#[source] InvalidId),
+    TrustDomain(#[source] InvalidIdError),
     /// The handed-over CA cannot be used.
     #[error(
-        "the CA of the dev source cannot be used: {problem}; hand over a P-256 CA certificate and its PKCS#8 key, both PEM"
+        "the CA of the dev source cannot be used: {reason}; hand over a P-256 CA certificate and its PKCS#8 key, both PEM"
     )]
     DevCa {
         /// What is wrong with it.
-        problem: String,
+        reason: String,
     },
     /// The intermediate of the CAs of pods cannot be used.
     #[error(
-        "{what} cannot sign the CAs of pods: {problem}; give the intermediate (P-256, pathlen 1 or none) first and its \
+        "{origin} cannot sign the CAs of pods: {reason}; give the intermediate (P-256, pathlen 1 or none) first and its \
          self-signed root last, and its PKCS#8 key"
     )]
     Intermediate {
         /// Which file.
-        what: String,
+        origin: String,
         /// What is wrong.
-        problem: String,
+        reason: String,
     },
     /// A name that a pod's CA may not vouch for.
     #[error(
@@ -99,24 +99,24 @@ pub enum IdentityError {
         uid: u32,
     },
     /// A text that should be PEM.
-    #[error("{what} holds no usable {section}: {problem}; write it as PEM (the key as PKCS#8, 'BEGIN PRIVATE KEY')")]
+    #[error("{origin} holds no usable {section}: {reason}; write it as PEM (the key as PKCS#8, 'BEGIN PRIVATE KEY')")]
     Pem {
         /// Which text.
-        what: String,
+        origin: String,
         /// The section that was wanted.
         section: &'static str,
         /// What is wrong with it.
-        problem: String,
+        reason: String,
     },
     /// A certificate that cannot be a root.
-    #[error("{what}: certificate {index} cannot be a trusted root: {problem}; list CA certificates only")]
+    #[error("{origin}: certificate {index} cannot be a trusted root: {reason}; list CA certificates only")]
     Root {
         /// Where the roots come from.
-        what: String,
+        origin: String,
         /// Which one, from 1.
         index: usize,
         /// What is wrong.
-        problem: String,
+        reason: String,
     },
     /// One CA under two names.
     #[error(
@@ -129,39 +129,39 @@ pub enum IdentityError {
         second: String,
     },
     /// The certificate is not an SVID.
-    #[error("{what} is not a usable SVID; issue it again with one URI SAN, keyUsage digitalSignature and CA:FALSE")]
+    #[error("{origin} is not a usable SVID; issue it again with one URI SAN, keyUsage digitalSignature and CA:FALSE")]
     NotAnSvid {
         /// Which certificate.
-        what: String,
+        origin: String,
         /// The rule it breaks.
         #[source]
         source: LeafError,
     },
     /// The certificate is for somebody else.
-    #[error("{what} is for {found} and not for {wanted}; put the certificate of {wanted} there")]
+    #[error("{origin} is for {found} and not for {expected}; put the certificate of {expected} there")]
     WrongIdentity {
         /// Which certificate.
-        what: String,
+        origin: String,
         /// Its SPIFFE ID.
         found: SpiffeId,
         /// The endpoint's SPIFFE ID.
-        wanted: SpiffeId,
+        expected: SpiffeId,
     },
     /// Certificate and key do not belong together, or the key cannot be used.
-    #[error("{what}: key and certificate do not match ({problem}); replace both files together")]
+    #[error("{origin}: key and certificate do not match ({reason}); replace both files together")]
     KeyMismatch {
         /// Which pair.
-        what: String,
+        origin: String,
         /// What the crypto library said.
-        problem: String,
+        reason: String,
     },
     /// The certificate is not one that a server may present.
-    #[error("{what} is not a server's certificate: {problem}; put the server's own certificate first, then its CAs")]
+    #[error("{origin} is not a server's certificate: {reason}; put the server's own certificate first, then its CAs")]
     NotAServer {
         /// Which file.
-        what: String,
+        origin: String,
         /// What is wrong with it.
-        problem: String,
+        reason: String,
     },
     /// A new certificate that would be worse than the old one.
     #[error("{} holds a certificate that is not valid yet or has expired; it is taken when its time comes, or renew it", path.display())]
@@ -170,35 +170,35 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// Not a revocation list.
-    #[error("{what} is not a usable revocation list: {problem}; put the CA's current list there, PEM or DER")]
+    #[error("{origin} is not a usable revocation list: {reason}; put the CA's current list there, PEM or DER")]
     Crl {
         /// Which file.
-        what: String,
+        origin: String,
         /// What is wrong with it.
-        problem: String,
+        reason: String,
     },
     /// The file of a revocation list is there no more.
     #[error(
-        "{what}: its revocation list was removed and counts until it ends; put the CA's current list there, or restart to forget it"
+        "{origin}: its revocation list was removed and counts until it ends; put the CA's current list there, or restart to forget it"
     )]
-    CrlGone {
+    CrlRemoved {
         /// Which file.
-        what: String,
+        origin: String,
     },
     /// Peers would refuse the certificate.
-    #[error("{what} does not verify against this node's own bundle; renew it, or add its CA to bundle.pem")]
+    #[error("{origin} does not verify against this node's own bundle; renew it, or add its CA to bundle.pem")]
     Unverifiable {
         /// Which certificate.
-        what: String,
+        origin: String,
         /// Why a peer would refuse it.
         #[source]
         source: IdentifyError,
     },
     /// Key generation or signing failed.
-    #[error("the crypto library could not {doing}; this does not depend on the configuration: restart, and report it")]
+    #[error("the crypto library could not {operation}; this does not depend on the configuration: restart, and report it")]
     Crypto {
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
     },
     /// Some files of a source could not be used.
     #[error("kept the old value of {} of the identity files: {}", .0.len(), join(.0))]
@@ -207,6 +207,6 @@ pub enum IdentityError {
 
 fn join(errors: &[IdentityError]) -> String {
     // The list has no single source.
-    let texts: Vec<String> = errors.iter().map(|error| causes::on_one_line(error)).collect();
-    texts.join(" | ")
+    let messages: Vec<String> = errors.iter().map(|error| causes::format_error_chain(error)).collect();
+    messages.join(" | ")
 }

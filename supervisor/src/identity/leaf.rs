@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_model::host::Host;
-use nova_proto::ids::{InvalidId, SpiffeId};
+use nova_proto::ids::{InvalidIdError, SpiffeId};
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use x509_parser::time::ASN1Time;
@@ -31,14 +31,14 @@ pub enum LeafError {
     UriNames(usize),
     /// The URI is not a canonical SPIFFE ID.
     #[error("the URI name is not a SPIFFE ID")]
-    NotSpiffe(#[source] InvalidId),
+    NotSpiffe(#[source] InvalidIdError),
 }
 
 /// The content of a leaf whose form is right. Not verified yet.
 pub(super) struct Leaf {
     /// The one URI name. `None`: the certificate is no SVID, and its other names may count under an external CA.
     pub(super) spiffe_id: Option<SpiffeId>,
-    pub(super) names: Names,
+    pub(super) names: CertificateNames,
     pub(super) serial: String,
     pub(super) not_before: SystemTime,
     pub(super) not_after: SystemTime,
@@ -46,7 +46,7 @@ pub(super) struct Leaf {
 
 /// The names of a certificate beside a SPIFFE ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Names {
+pub struct CertificateNames {
     /// DNS names. One with a wildcard names nobody and is left out.
     pub dns: Vec<Host>,
     /// The common name, if the subject has exactly one.
@@ -58,11 +58,11 @@ pub struct Names {
 impl Leaf {
     pub(super) fn parse(der: &CertificateDer<'_>) -> Result<Self, LeafError> {
         let certificate = parse_certificate(der)?;
-        refuse_ca(&certificate)?;
-        let spiffe_id = spiffe_id(&certificate)?;
+        reject_ca(&certificate)?;
+        let spiffe_id = extract_spiffe_id(&certificate)?;
         check_key_usage(&certificate, spiffe_id.is_some())?;
         Ok(Self {
-            names: names(&certificate)?,
+            names: extract_names(&certificate)?,
             spiffe_id,
             serial: hex::encode(certificate.raw_serial()),
             not_before: system_time(certificate.validity().not_before),
@@ -100,18 +100,18 @@ pub(super) fn system_time(time: ASN1Time) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
 }
 
-fn refuse_ca(certificate: &X509Certificate<'_>) -> Result<(), LeafError> {
+fn reject_ca(certificate: &X509Certificate<'_>) -> Result<(), LeafError> {
     let constraints =
         certificate.basic_constraints().map_err(|_| LeafError::Malformed("two BasicConstraints extensions"))?;
-    if constraints.is_some_and(|found| found.value.ca) { Err(LeafError::IsCa) } else { Ok(()) }
+    if constraints.is_some_and(|extension| extension.value.ca) { Err(LeafError::IsCa) } else { Ok(()) }
 }
 
 /// An SVID must have the extension; any other certificate may leave it out.
-fn check_key_usage(certificate: &X509Certificate<'_>, svid: bool) -> Result<(), LeafError> {
+fn check_key_usage(certificate: &X509Certificate<'_>, is_svid: bool) -> Result<(), LeafError> {
     let usage = certificate.key_usage().map_err(|_| LeafError::Malformed("keyUsage is repeated or malformed"))?;
     let usage = match usage {
         Some(usage) => usage.value,
-        None if svid => return Err(LeafError::KeyUsage("the extension is absent")),
+        None if is_svid => return Err(LeafError::KeyUsage("the extension is absent")),
         None => return Ok(()),
     };
     if !usage.digital_signature() {
@@ -134,7 +134,7 @@ fn alternative_names<'a, T>(
     Ok(names.iter().flat_map(|names| &names.value.general_names).filter_map(pick).collect())
 }
 
-fn spiffe_id(certificate: &X509Certificate<'_>) -> Result<Option<SpiffeId>, LeafError> {
+fn extract_spiffe_id(certificate: &X509Certificate<'_>) -> Result<Option<SpiffeId>, LeafError> {
     let uris = alternative_names(certificate, |name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None })?;
     match uris.as_slice() {
         [] => Ok(None),
@@ -143,16 +143,16 @@ fn spiffe_id(certificate: &X509Certificate<'_>) -> Result<Option<SpiffeId>, Leaf
     }
 }
 
-fn names(certificate: &X509Certificate<'_>) -> Result<Names, LeafError> {
+fn extract_names(certificate: &X509Certificate<'_>) -> Result<CertificateNames, LeafError> {
     let dns =
         alternative_names(certificate, |name| if let GeneralName::DNSName(dns) = name { Some(*dns) } else { None })?;
     if dns.len() > MAX_NAMES {
         return Err(LeafError::Malformed("more than 64 DNS names"));
     }
-    let is_name = |host: &Host| host.address().is_none();
-    Ok(Names {
-        dns: dns.iter().filter_map(|name| Host::parse(name).ok()).filter(is_name).collect(),
+    let is_dns_name = |host: &Host| host.address().is_none();
+    Ok(CertificateNames {
+        dns: dns.iter().filter_map(|name| Host::parse(name).ok()).filter(is_dns_name).collect(),
         cn: subject::common_name(certificate.subject()),
-        subject: subject::text(certificate.subject()),
+        subject: subject::to_rfc4514(certificate.subject()),
     })
 }

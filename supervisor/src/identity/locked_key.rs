@@ -14,13 +14,13 @@ use rustls::{SignatureAlgorithm, SignatureScheme};
 /// A private key that TLS can sign with.
 pub(super) struct LockedKey {
     bytes: SecretBytes,
-    form: Form,
+    encoding: KeyEncoding,
     algorithm: SignatureAlgorithm,
     public_key: Option<SubjectPublicKeyInfoDer<'static>>,
 }
 
 /// How the bytes are to be read.
-enum Form {
+enum KeyEncoding {
     Pkcs8,
     Pkcs1,
     Sec1,
@@ -32,17 +32,17 @@ impl LockedKey {
     /// # Errors
     /// When no TLS can use the key, or there is no memory.
     pub(super) fn new(key: &PrivateKeyDer<'_>) -> Result<Self, String> {
-        let ready = any_supported_type(key).map_err(|_| "the key is of no supported kind".to_owned())?;
-        let form = match key {
-            PrivateKeyDer::Pkcs8(_) => Form::Pkcs8,
-            PrivateKeyDer::Pkcs1(_) => Form::Pkcs1,
-            PrivateKeyDer::Sec1(_) => Form::Sec1,
+        let signing_key = any_supported_type(key).map_err(|_| "the key is of no supported kind".to_owned())?;
+        let encoding = match key {
+            PrivateKeyDer::Pkcs8(_) => KeyEncoding::Pkcs8,
+            PrivateKeyDer::Pkcs1(_) => KeyEncoding::Pkcs1,
+            PrivateKeyDer::Sec1(_) => KeyEncoding::Sec1,
             _ => return Err("the key is in no known form".to_owned()),
         };
         let bytes =
             SecretBytes::new(key.secret_der()).map_err(|error| format!("there is no memory for it: {error}"))?;
-        let public_key = ready.public_key().map(SubjectPublicKeyInfoDer::into_owned);
-        Ok(Self { bytes, form, algorithm: ready.algorithm(), public_key })
+        let public_key = signing_key.public_key().map(SubjectPublicKeyInfoDer::into_owned);
+        Ok(Self { bytes, encoding, algorithm: signing_key.algorithm(), public_key })
     }
 
     /// Whether it stays out of swap.
@@ -51,10 +51,10 @@ impl LockedKey {
     }
 
     fn der(&self) -> PrivateKeyDer<'_> {
-        match self.form {
-            Form::Pkcs8 => PrivatePkcs8KeyDer::from(&*self.bytes).into(),
-            Form::Pkcs1 => PrivatePkcs1KeyDer::from(&*self.bytes).into(),
-            Form::Sec1 => PrivateSec1KeyDer::from(&*self.bytes).into(),
+        match self.encoding {
+            KeyEncoding::Pkcs8 => PrivatePkcs8KeyDer::from(&*self.bytes).into(),
+            KeyEncoding::Pkcs1 => PrivatePkcs1KeyDer::from(&*self.bytes).into(),
+            KeyEncoding::Sec1 => PrivateSec1KeyDer::from(&*self.bytes).into(),
         }
     }
 }

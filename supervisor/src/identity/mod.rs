@@ -33,17 +33,17 @@ mod svid;
 mod trust;
 
 pub use self::certificate::ServerCertificate;
-pub use self::crl::{Crls, files as crl_files};
-pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, Issued};
+pub use self::crl::{CrlSet, files as crl_files};
+pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
 pub(crate) use self::disk::read_secret;
 pub use self::error::IdentityError;
-pub use self::leaf::{LeafError, Names, common_name, not_after};
-pub use self::peer::{HostRoots, PeerIdentity, Usage, identify, identify_again, verify_host};
-pub use self::pod_ca::{Ending, PodCa, PodCaCell, PodCas, PodLeaf, Told};
+pub use self::leaf::{LeafError, CertificateNames, common_name, not_after};
+pub use self::peer::{HostRoots, PeerIdentity, CertUsage, identify, reidentify, verify_host};
+pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
 pub use self::refusal::IdentifyError;
 pub use self::source::{
-    DevSource, FilesSource, IdentityConfig, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, trust_domain,
+    DevSource, FilesSource, IdentityConfig, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, parse_trust_domain,
 };
 pub use self::subscription::{IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys};
 pub use self::svid::Svid;
-pub use self::trust::{Federated, RootSet, TrustBundles, TrustDomain};
+pub use self::trust::{FederatedBundle, RootSet, TrustBundles, TrustDomain};

@@ -15,8 +15,8 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert, spki_for_anchor};
 use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
-use super::authority::Authority;
-use super::crl::Crls;
+use super::authority::ValidatedCa;
+use super::crl::CrlSet;
 use super::leaf::parse_certificate;
 use super::signature::is_signed_by;
 use super::subject;
@@ -36,31 +36,31 @@ pub(super) struct Root<'a> {
 
 /// When a chain must have been valid, and the current time, which applies to revocation lists.
 #[derive(Clone, Copy)]
-pub(super) struct Moment {
+pub(super) struct ValidationTime {
     pub(super) accepted: UnixTime,
     pub(super) now: UnixTime,
 }
 
 /// The result of validating a path.
-pub(super) struct Verified {
+pub(super) struct VerifiedPath {
     /// Whether the name constraints on the path permit the leaf's common name.
     pub(super) permits_common_name: bool,
 }
 
 /// The certificates that a peer has presented, and the budget for verifying them.
-pub(super) struct Chain<'a> {
+pub(super) struct PeerChain<'a> {
     /// The leaf, then the certificates that are linked to it by name, nearest first.
-    certificates: Vec<Presented<'a>>,
+    certificates: Vec<PresentedCert<'a>>,
     /// The error of a certificate that could not be parsed: it may be the missing link.
-    unreadable: Option<Error>,
+    parse_error: Option<Error>,
     usage: KeyUsage,
-    moment: Moment,
-    crls: &'a Crls,
+    time: ValidationTime,
+    crls: &'a CrlSet,
     signatures: Cell<usize>,
     bad_signatures: Cell<usize>,
 }
 
-struct Presented<'a> {
+struct PresentedCert<'a> {
     certificate: EndEntityCert<'a>,
     fields: X509Certificate<'a>,
     anchor: TrustAnchor<'a>,
@@ -70,68 +70,68 @@ struct Presented<'a> {
 struct Issuer<'a> {
     anchor: &'a TrustAnchor<'a>,
     fields: Option<&'a X509Certificate<'a>>,
-    parent: Option<(&'a Issuer<'a>, &'a Authority<'a>)>,
+    parent: Option<(&'a Issuer<'a>, &'a ValidatedCa<'a>)>,
 }
 
-impl<'a> Chain<'a> {
+impl<'a> PeerChain<'a> {
     /// Parses and orders the certificates without checking a signature. Fails if `leaf` is malformed.
     pub(super) fn new(
         leaf: &'a CertificateDer<'a>,
         others: &'a [CertificateDer<'a>],
         usage: KeyUsage,
-        moment: Moment,
-        crls: &'a Crls,
+        time: ValidationTime,
+        crls: &'a CrlSet,
     ) -> Result<Self, Error> {
-        let mut certificates = vec![Presented::parse(leaf)?];
-        let (mut rest, mut unreadable) = (Vec::<Presented<'_>>::new(), None);
+        let mut certificates = vec![PresentedCert::parse(leaf)?];
+        let (mut unlinked, mut parse_error) = (Vec::<PresentedCert<'_>>::new(), None);
         for der in others {
-            match Presented::parse(der) {
-                Ok(new) if rest.iter().any(|known| known.signed_part() == new.signed_part()) => {}
-                Ok(new) => rest.push(new),
-                Err(error) => unreadable = Some(error),
+            match PresentedCert::parse(der) {
+                Ok(new) if unlinked.iter().any(|known| known.tbs_bytes() == new.tbs_bytes()) => {}
+                Ok(new) => unlinked.push(new),
+                Err(error) => parse_error = Some(error),
             }
         }
-        let mut at = 0;
-        while let Some(child) = certificates.get(at) {
-            let is_parent = |other: &mut Presented<'_>| other.certificate.subject() == child.certificate.issuer();
-            let parents: Vec<_> = rest.extract_if(.., is_parent).collect();
+        let mut index = 0;
+        while let Some(child) = certificates.get(index) {
+            let is_parent = |other: &mut PresentedCert<'_>| other.certificate.subject() == child.certificate.issuer();
+            let parents: Vec<_> = unlinked.extract_if(.., is_parent).collect();
             certificates.extend(parents);
-            at += 1;
+            index += 1;
         }
         let (signatures, bad_signatures) = Default::default();
-        Ok(Self { certificates, unreadable, usage, moment, crls, signatures, bad_signatures })
+        Ok(Self { certificates, parse_error, usage, time, crls, signatures, bad_signatures })
     }
 
     /// Finds a valid path from one of `roots` to the leaf. All calls share one budget.
-    pub(super) fn verify<'r>(&self, roots: impl Iterator<Item = Root<'r>>) -> Result<Verified, Error> {
+    pub(super) fn verify<'r>(&self, roots: impl Iterator<Item = Root<'r>>) -> Result<VerifiedPath, Error> {
         let mut error = Error::UnknownIssuer;
-        let is_named =
-            |root: &Root<'_>| self.certificates.iter().any(|one| *one.certificate.issuer() == *root.anchor.subject);
-        for Root { anchor, certificate } in roots.filter(is_named) {
+        let is_candidate =
+            |root: &Root<'_>| self.certificates.iter().any(|presented| *presented.certificate.issuer() == *root.anchor.subject);
+        for Root { anchor, certificate } in roots.filter(is_candidate) {
             let fields = certificate.map(parse_certificate).transpose().map_err(|_| Error::BadDer)?;
             match self.descend(&Issuer { anchor, fields: fields.as_ref(), parent: None }) {
                 Ok(verified) => return Ok(verified),
                 Err(other) => error = most_specific(error, other),
             }
         }
-        Err(self.unreadable.clone().filter(|_| error == Error::UnknownIssuer).unwrap_or(error))
+        Err(self.parse_error.clone().filter(|_| error == Error::UnknownIssuer).unwrap_or(error))
     }
 
     /// Tries each certificate that `issuer` may have signed, the leaf first.
-    fn descend(&self, issuer: &Issuer<'_>) -> Result<Verified, Error> {
+    fn descend(&self, issuer: &Issuer<'_>) -> Result<VerifiedPath, Error> {
         // The root of a connected peer may have expired or been renewed since the handshake.
-        let times = [self.moment.accepted, self.moment.now];
+        let times = [self.time.accepted, self.time.now];
         let times = if issuer.parent.is_none() { &times[..] } else { &times[..1] };
         let mut error = Error::UnknownIssuer;
-        for (at, child) in self.certificates.iter().enumerate() {
-            let is_leaf = at == 0;
+        for (index, child) in self.certificates.iter().enumerate() {
+            let is_leaf = index == 0;
             if !issuer.may_have_signed(child) || (!is_leaf && issuer.has_on_path(child)) {
                 continue;
             }
             let outcome = match self.check_signature(issuer, child, is_leaf) {
                 // Checked after a signature, so that an unknown peer is not blamed for the expiry of one of our roots.
-                Ok(()) => match Authority::new(issuer.anchor, issuer.fields, self.usage, times) {
-                    Ok(authority) => self.follow(issuer, &authority, child, is_leaf),
+                Ok(()) => match ValidatedCa::new(issuer.anchor, issuer.fields, self.usage, times) {
+                    Ok(authority) => self.extend_path(issuer, &authority, child, is_leaf),
                     Err(other) => return Err(most_specific(error, other)),
                 },
                 Err(other) => Err(other),
@@ -145,15 +145,15 @@ impl<'a> Chain<'a> {
     }
 
     /// Checks the signature of `child` and, for the leaf, also its validity period and purpose.
-    fn check_signature(&self, issuer: &Issuer<'_>, child: &Presented<'_>, is_leaf: bool) -> Result<(), Error> {
+    fn check_signature(&self, issuer: &Issuer<'_>, child: &PresentedCert<'_>, is_leaf: bool) -> Result<(), Error> {
         if self.signatures.get() >= MAX_SIGNATURES || self.bad_signatures.get() >= MAX_BAD_SIGNATURES {
             return Err(Error::UnknownIssuer);
         }
         self.signatures.update(|count| count + 1);
         let checked = if is_leaf {
             let anchors = [TrustAnchor { name_constraints: None, ..issuer.anchor.clone() }];
-            let (leaf, time) = (&child.certificate, self.moment.accepted);
-            leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], time, self.usage, None, None).map(drop)
+            let (leaf, accepted_at) = (&child.certificate, self.time.accepted);
+            leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], accepted_at, self.usage, None, None).map(drop)
         } else if is_signed_by(&child.certificate.der(), &spki_for_anchor(issuer.anchor)) {
             Ok(())
         } else {
@@ -163,15 +163,15 @@ impl<'a> Chain<'a> {
     }
 
     /// Applies the limits of every CA on the path to `child`, which `issuer` has signed, and continues below it.
-    fn follow(
+    fn extend_path(
         &self,
         issuer: &Issuer<'_>,
-        authority: &Authority<'_>,
-        child: &Presented<'_>,
+        authority: &ValidatedCa<'_>,
+        child: &PresentedCert<'_>,
         is_leaf: bool,
-    ) -> Result<Verified, Error> {
+    ) -> Result<VerifiedPath, Error> {
         let signer = authority.signs_crls.then(|| spki_for_anchor(issuer.anchor));
-        let now = UNIX_EPOCH + Duration::from_secs(self.moment.now.as_secs());
+        let now = UNIX_EPOCH + Duration::from_secs(self.time.now.as_secs());
         self.crls.check(&child.certificate, signer.as_ref(), now)?;
         let parent = Some((issuer, authority));
         let path = || std::iter::successors(parent, |(issuer, _)| issuer.parent);
@@ -190,11 +190,11 @@ impl<'a> Chain<'a> {
             return self.descend(&Issuer { anchor: &child.anchor, fields: Some(&child.fields), parent });
         }
         let permits = |name: String| path().all(|(_, authority)| authority.constraints.permits_common_name(&name));
-        Ok(Verified { permits_common_name: subject::common_name(child.fields.subject()).is_none_or(permits) })
+        Ok(VerifiedPath { permits_common_name: subject::common_name(child.fields.subject()).is_none_or(permits) })
     }
 }
 
-impl<'a> Presented<'a> {
+impl<'a> PresentedCert<'a> {
     fn parse(der: &'a CertificateDer<'a>) -> Result<Self, Error> {
         Ok(Self {
             certificate: EndEntityCert::try_from(der)?,
@@ -203,27 +203,27 @@ impl<'a> Presented<'a> {
         })
     }
 
-    fn signed_part(&self) -> &[u8] {
+    fn tbs_bytes(&self) -> &[u8] {
         self.fields.tbs_certificate.as_ref()
     }
 }
 
 impl Issuer<'_> {
     /// Compares the names, and the key identifiers if both certificates have one.
-    fn may_have_signed(&self, child: &Presented<'_>) -> bool {
-        let own = self.fields.iter().flat_map(|fields| fields.extensions()).find_map(|extension| {
+    fn may_have_signed(&self, child: &PresentedCert<'_>) -> bool {
+        let subject_key_id = self.fields.iter().flat_map(|fields| fields.extensions()).find_map(|extension| {
             let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.0)
         });
-        let wanted = child.fields.extensions().iter().find_map(|extension| {
+        let authority_key_id = child.fields.extensions().iter().find_map(|extension| {
             let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.key_identifier.as_ref()?.0)
         });
-        *child.certificate.issuer() == *self.anchor.subject && own.zip(wanted).is_none_or(|(own, wanted)| own == wanted)
+        *child.certificate.issuer() == *self.anchor.subject && subject_key_id.zip(authority_key_id).is_none_or(|(subject_key_id, authority_key_id)| subject_key_id == authority_key_id)
     }
 
     /// Detects a loop (RFC 4158, Section 5.2).
-    fn has_on_path(&self, child: &Presented<'_>) -> bool {
+    fn has_on_path(&self, child: &PresentedCert<'_>) -> bool {
         std::iter::successors(Some(self), |issuer| Some(issuer.parent?.0)).any(|Issuer { anchor, .. }| {
             anchor.subject == child.anchor.subject
                 && anchor.subject_public_key_info == child.anchor.subject_public_key_info

@@ -16,9 +16,9 @@ use nova_proto::ids::SpiffeId;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::KeyUsage;
 
-use super::crl::Crls;
-use super::leaf::{Leaf, LeafError, Names};
-use super::path::{Chain, Moment, Root, Verified, most_specific};
+use super::crl::CrlSet;
+use super::leaf::{Leaf, LeafError, CertificateNames};
+use super::path::{PeerChain, ValidationTime, Root, VerifiedPath, most_specific};
 use super::refusal::{IdentifyError, MAX_INTERMEDIATES};
 use super::trust::{RootSet, TrustBundles};
 
@@ -28,7 +28,7 @@ pub struct PeerIdentity {
     /// The one URI SAN of its leaf. `None` only under an external CA that names people otherwise.
     pub spiffe_id: Option<SpiffeId>,
     /// Its other names, under an external CA whose rules look at them.
-    pub names: Option<Arc<Names>>,
+    pub names: Option<Arc<CertificateNames>>,
     /// `None`: verified by our own bundle. `Some`: by the external CA of this name.
     pub ca: Option<String>,
     /// SHA-256 of the leaf's DER, lower-case hex.
@@ -47,7 +47,7 @@ impl PeerIdentity {
     /// What records call it: its SPIFFE ID, or one of its other names with its kind in front.
     #[must_use]
     pub fn label(&self) -> String {
-        let name = |names: &Names| match (names.dns.first(), &names.cn) {
+        let name = |names: &CertificateNames| match (names.dns.first(), &names.cn) {
             (Some(dns), _) => format!("dns:{dns}"),
             (None, Some(cn)) => format!("cn:{cn}"),
             (None, None) => String::new(),
@@ -59,7 +59,7 @@ impl PeerIdentity {
 
 /// Which side of the handshake the certificate is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Usage {
+pub enum CertUsage {
     /// The peer calls us: `clientAuth`, if the certificate limits its usage.
     Client,
     /// We call the peer: `serverAuth`, if the certificate limits its usage.
@@ -76,59 +76,59 @@ pub fn identify(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     bundles: &TrustBundles,
-    usage: Usage,
+    usage: CertUsage,
     now: UnixTime,
 ) -> Result<PeerIdentity, IdentifyError> {
-    identify_at(leaf, intermediates, bundles, usage, Moment { accepted: now, now })
+    identify_at(leaf, intermediates, bundles, usage, ValidationTime { accepted: now, now })
 }
 
 /// The identity that a connected peer has by these bundles, although certificates of its chain may have ended since it came.
 ///
 /// # Errors
 /// As [`identify`]. The chain was valid, so one that has ended now is none that vouches for the peer.
-pub fn identify_again(
+pub fn reidentify(
     peer: &PeerIdentity,
     bundles: &TrustBundles,
-    usage: Usage,
+    usage: CertUsage,
     now: UnixTime,
 ) -> Result<PeerIdentity, IdentifyError> {
-    let (leaf, intermediates) = split(&peer.chain)?;
-    identify_at(leaf, intermediates, bundles, usage, Moment { accepted: peer.accepted, now })
+    let (leaf, intermediates) = split_chain(&peer.chain)?;
+    identify_at(leaf, intermediates, bundles, usage, ValidationTime { accepted: peer.accepted, now })
 }
 
 fn identify_at(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     bundles: &TrustBundles,
-    usage: Usage,
-    moment: Moment,
+    usage: CertUsage,
+    time: ValidationTime,
 ) -> Result<PeerIdentity, IdentifyError> {
-    let mut facts = Leaf::parse(leaf)?;
-    let chain = present(leaf, intermediates, usage, moment, bundles.crls())?;
-    let (ca, verified) = match &facts.spiffe_id {
-        Some(id) => vouched_for(&chain, bundles, id)?,
-        None => named(&chain, bundles, &facts.names).map(|(ca, verified)| (Some(ca), verified))?,
+    let mut parsed = Leaf::parse(leaf)?;
+    let chain = build_chain(leaf, intermediates, usage, time, bundles.crls())?;
+    let (ca, verified) = match &parsed.spiffe_id {
+        Some(id) => verify_spiffe_id(&chain, bundles, id)?,
+        None => verify_by_name(&chain, bundles, &parsed.names).map(|(ca, verified)| (Some(ca), verified))?,
     };
     // CAs put any text into a common name, so one outside their constraints is ignored if the leaf has another name.
     if !verified.permits_common_name {
-        (facts.names.cn, facts.names.subject) = (None, None);
-        if facts.spiffe_id.is_none() && facts.names.dns.is_empty() {
+        (parsed.names.cn, parsed.names.subject) = (None, None);
+        if parsed.spiffe_id.is_none() && parsed.names.dns.is_empty() {
             return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
         }
     }
     // A federated domain vouches for its IDs alone, also where an external CA has the same name and rules for other names.
-    let is_federated = facts.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
-    let looked_at = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
+    let is_federated = parsed.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
+    let uses_names = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
     let owned = std::iter::once(leaf).chain(intermediates).map(|der| der.clone().into_owned());
     Ok(PeerIdentity {
         cert_sha256: sha256_hex(leaf),
-        not_before: facts.not_before,
-        not_after: facts.not_after,
-        spiffe_id: facts.spiffe_id,
-        names: looked_at.then(|| Arc::new(facts.names)),
+        not_before: parsed.not_before,
+        not_after: parsed.not_after,
+        spiffe_id: parsed.spiffe_id,
+        names: uses_names.then(|| Arc::new(parsed.names)),
         ca,
         chain: owned.collect(),
-        accepted: moment.accepted,
+        accepted: time.accepted,
     })
 }
 
@@ -137,14 +137,14 @@ pub(super) fn verify_against(
     roots: &RootSet,
     certificates: &[CertificateDer<'_>],
     id: &SpiffeId,
-    usage: Usage,
+    usage: CertUsage,
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
-    let (leaf, intermediates) = split(certificates)?;
-    let moment = Moment { accepted: now, now };
-    let crls = Crls::default();
-    let chain = present(leaf, intermediates, usage, moment, &crls)?;
-    chain.verify(roots.roots()).map(drop).map_err(|error| explain(error, id.as_str()))
+    let (leaf, intermediates) = split_chain(certificates)?;
+    let time = ValidationTime { accepted: now, now };
+    let crls = CrlSet::default();
+    let chain = build_chain(leaf, intermediates, usage, time, &crls)?;
+    chain.verify(roots.roots()).map(drop).map_err(|error| to_identify_error(error, id.as_str()))
 }
 
 /// The roots that may vouch for an external host.
@@ -166,45 +166,45 @@ pub fn verify_host(
     roots: HostRoots<'_>,
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
-    let (moment, crls) = (Moment { accepted: now, now }, Crls::default());
+    let (time, crls) = (ValidationTime { accepted: now, now }, CrlSet::default());
     let chain =
-        Chain::new(leaf, intermediates, KeyUsage::server_auth(), moment, &crls).map_err(IdentifyError::Chain)?;
+        PeerChain::new(leaf, intermediates, KeyUsage::server_auth(), time, &crls).map_err(IdentifyError::Chain)?;
     let verified = match roots {
         HostRoots::Web(anchors) => chain.verify(anchors.iter().map(|anchor| Root { anchor, certificate: None })),
         HostRoots::Custom(set) => chain.verify(set.roots()),
     };
-    verified.map(drop).map_err(|error| explain(error, "this host"))
+    verified.map(drop).map_err(|error| to_identify_error(error, "this host"))
 }
 
-fn split<'a>(chain: &'a [CertificateDer<'a>]) -> Result<(&'a CertificateDer<'a>, &'a [CertificateDer<'a>]), LeafError> {
+fn split_chain<'a>(chain: &'a [CertificateDer<'a>]) -> Result<(&'a CertificateDer<'a>, &'a [CertificateDer<'a>]), LeafError> {
     chain.split_first().ok_or(LeafError::Malformed("the chain is empty"))
 }
 
-fn present<'a>(
+fn build_chain<'a>(
     leaf: &'a CertificateDer<'a>,
     intermediates: &'a [CertificateDer<'a>],
-    usage: Usage,
-    moment: Moment,
-    crls: &'a Crls,
-) -> Result<Chain<'a>, IdentifyError> {
+    usage: CertUsage,
+    time: ValidationTime,
+    crls: &'a CrlSet,
+) -> Result<PeerChain<'a>, IdentifyError> {
     if intermediates.len() > MAX_INTERMEDIATES {
         return Err(IdentifyError::TooManyIntermediates(intermediates.len()));
     }
     let usage = match usage {
-        Usage::Client => KeyUsage::client_auth(),
-        Usage::Server => KeyUsage::server_auth(),
+        CertUsage::Client => KeyUsage::client_auth(),
+        CertUsage::Server => KeyUsage::server_auth(),
     };
-    Chain::new(leaf, intermediates, usage, moment, crls).map_err(IdentifyError::Chain)
+    PeerChain::new(leaf, intermediates, usage, time, crls).map_err(IdentifyError::Chain)
 }
 
 /// The CA that vouches for an ID: that of its own domain if we know one, else any external one.
-fn vouched_for(
-    chain: &Chain<'_>,
+fn verify_spiffe_id(
+    chain: &PeerChain<'_>,
     bundles: &TrustBundles,
     id: &SpiffeId,
-) -> Result<(Option<String>, Verified), IdentifyError> {
+) -> Result<(Option<String>, VerifiedPath), IdentifyError> {
     if id.trust_domain() == bundles.trust_domain().as_str() {
-        return Ok((None, verify_domain(chain, bundles, bundles.own(), id)?));
+        return Ok((None, verify_domain(chain, bundles, bundles.local_roots(), id)?));
     }
     let (ca, verified) = match bundles.federated(id.trust_domain()) {
         Some(domain) => (domain.name.clone(), verify_domain(chain, bundles, &domain.roots, id)?),
@@ -214,22 +214,22 @@ fn vouched_for(
 }
 
 fn verify_domain(
-    chain: &Chain<'_>,
+    chain: &PeerChain<'_>,
     bundles: &TrustBundles,
     roots: &RootSet,
     id: &SpiffeId,
-) -> Result<Verified, IdentifyError> {
+) -> Result<VerifiedPath, IdentifyError> {
     // The chain is refused in any case. The second search only finds the better error.
     chain.verify(roots.roots()).map_err(|error| match verify_external(chain, bundles.external(), id.as_str()) {
         Ok((ca, _)) => IdentifyError::OwnDomainFromForeignCa { ca, spiffe_id: id.clone() },
-        Err(_) => explain(error, id.as_str()),
+        Err(_) => to_identify_error(error, id.as_str()),
     })
 }
 
 /// The CA that vouches for a certificate without a SPIFFE ID. It must be one whose peers some rule names otherwise.
-fn named(chain: &Chain<'_>, bundles: &TrustBundles, names: &Names) -> Result<(String, Verified), IdentifyError> {
+fn verify_by_name(chain: &PeerChain<'_>, bundles: &TrustBundles, names: &CertificateNames) -> Result<(String, VerifiedPath), IdentifyError> {
     let mut candidates = bundles.external().filter(|(ca, _)| bundles.has_named_peers(ca)).peekable();
-    let who = match (names.dns.first(), &names.cn) {
+    let peer_name = match (names.dns.first(), &names.cn) {
         (Some(dns), _) => dns.to_string(),
         (None, Some(cn)) => cn.clone(),
         (None, None) => return Err(LeafError::UriNames(0).into()),
@@ -237,15 +237,15 @@ fn named(chain: &Chain<'_>, bundles: &TrustBundles, names: &Names) -> Result<(St
     if candidates.peek().is_none() {
         return Err(LeafError::UriNames(0).into());
     }
-    verify_external(chain, candidates, &who)
+    verify_external(chain, candidates, &peer_name)
 }
 
 /// Returns the first of `cas` that vouches for the chain, even if another one is nearer to the peer.
 fn verify_external<'b>(
-    chain: &Chain<'_>,
+    chain: &PeerChain<'_>,
     cas: impl Iterator<Item = (&'b str, &'b RootSet)>,
-    who: &str,
-) -> Result<(String, Verified), IdentifyError> {
+    peer_name: &str,
+) -> Result<(String, VerifiedPath), IdentifyError> {
     let mut error = webpki::Error::UnknownIssuer;
     for (name, roots) in cas {
         match chain.verify(roots.roots()) {
@@ -253,14 +253,14 @@ fn verify_external<'b>(
             Err(other) => error = most_specific(error, other),
         }
     }
-    Err(explain(error, who))
+    Err(to_identify_error(error, peer_name))
 }
 
-fn explain(error: webpki::Error, who: &str) -> IdentifyError {
+fn to_identify_error(error: webpki::Error, peer_name: &str) -> IdentifyError {
     match error {
         // A CA of the right name and another key is just another CA.
         webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
-            IdentifyError::UnknownIssuer(who.to_owned())
+            IdentifyError::UnknownIssuer(peer_name.to_owned())
         }
         webpki::Error::CertExpired { .. } => IdentifyError::Expired,
         webpki::Error::CertNotValidYet { .. } => IdentifyError::NotYetValid,

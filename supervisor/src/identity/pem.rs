@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use nova_alloc::wiped;
+use nova_alloc::with_wipe_on_free;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use zeroize::{Zeroize, Zeroizing};
@@ -10,47 +10,47 @@ use zeroize::{Zeroize, Zeroizing};
 use super::IdentityError;
 
 /// All certificates of a PEM text, in order; at least one. Their key may stand beside them.
-pub(super) fn certificates(what: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let refuse = |problem: &str| IdentityError::Pem {
-        what: what.to_owned(),
+pub(super) fn certificates(origin: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let pem_error = |reason: &str| IdentityError::Pem {
+        origin: origin.to_owned(),
         section: "certificate",
-        problem: problem.to_owned(),
+        reason: reason.to_owned(),
     };
     // The parser's error may quote a line of the text: where line ends were lost, the key is in it.
-    let found: Vec<_> = wiped(|| CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>())
-        .map_err(|_| refuse("a section is not well-formed"))?;
-    if found.is_empty() { Err(refuse("no 'BEGIN CERTIFICATE' section")) } else { Ok(found) }
+    let parsed: Vec<_> = with_wipe_on_free(|| CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>())
+        .map_err(|_| pem_error("a section is not well-formed"))?;
+    if parsed.is_empty() { Err(pem_error("no 'BEGIN CERTIFICATE' section")) } else { Ok(parsed) }
 }
 
 /// The one PKCS#8 key of a PEM text.
-pub(super) fn private_key(what: &str, text: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+pub(super) fn private_key(origin: &str, text: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
     // The parser's error may quote a line of the text, which is a secret here.
-    let refuse = || IdentityError::Pem {
-        what: what.to_owned(),
+    let pem_error = || IdentityError::Pem {
+        origin: origin.to_owned(),
         section: "private key",
-        problem: "no well-formed 'BEGIN PRIVATE KEY' section".to_owned(),
+        reason: "no well-formed 'BEGIN PRIVATE KEY' section".to_owned(),
     };
-    let mut key = wiped(|| PrivatePkcs8KeyDer::from_pem_slice(text)).map_err(|_| refuse())?;
+    let mut key = with_wipe_on_free(|| PrivatePkcs8KeyDer::from_pem_slice(text)).map_err(|_| pem_error())?;
     let bytes = Zeroizing::new(key.secret_pkcs8_der().to_vec());
     key.zeroize();
     Ok(bytes)
 }
 
 /// A key that is overwritten when it is dropped.
-pub(super) struct Secret(pub(super) PrivateKeyDer<'static>);
+pub(super) struct ZeroizingKey(pub(super) PrivateKeyDer<'static>);
 
-impl Drop for Secret {
+impl Drop for ZeroizingKey {
     fn drop(&mut self) {
         self.0.zeroize();
     }
 }
 
 /// The one key of a PEM text, in any of the forms in which CAs hand them out: PKCS#8, PKCS#1 or SEC 1.
-pub(super) fn any_private_key(what: &str, text: &[u8]) -> Result<Secret, IdentityError> {
-    wiped(|| PrivateKeyDer::from_pem_slice(text)).map(Secret).map_err(|_| IdentityError::Pem {
-        what: what.to_owned(),
+pub(super) fn any_private_key(origin: &str, text: &[u8]) -> Result<ZeroizingKey, IdentityError> {
+    with_wipe_on_free(|| PrivateKeyDer::from_pem_slice(text)).map(ZeroizingKey).map_err(|_| IdentityError::Pem {
+        origin: origin.to_owned(),
         section: "private key",
-        problem: "no well-formed 'BEGIN ... PRIVATE KEY' section".to_owned(),
+        reason: "no well-formed 'BEGIN ... PRIVATE KEY' section".to_owned(),
     })
 }
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read_again() {
+    fn round_trips_certificates() {
         for length in [1usize, 47, 48, 49, 200] {
             let der: Vec<u8> = (0..length).map(|i| i as u8).collect();
             let text = encode("CERTIFICATE", &der);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_key_is_not_quoted() {
+    fn errors_do_not_leak_key() {
         let text = b"-----BEGIN PRIVATE KEY-----\nc2VjcmV0!!!\n-----END PRIVATE KEY-----\n";
         let error = private_key("x.key", text).expect_err("not base64");
         assert!(!format!("{error} {error:?}").contains("c2Vj"));
@@ -98,19 +98,19 @@ mod tests {
     }
 
     /// Whether the parser's last buffer for base64 still holds a text: the next block of its size is the same one.
-    fn is_left(text: &str) -> bool {
-        let (next, mut left) = (Vec::<u8>::with_capacity(1024), [0; 1024]);
+    fn remains_in_heap(text: &str) -> bool {
+        let (block, mut contents) = (Vec::<u8>::with_capacity(1024), [0; 1024]);
         let memory = File::open("/proc/self/mem").expect("our own");
-        memory.read_exact_at(&mut left, next.as_ptr().addr() as u64).expect("a block of ours");
-        left.windows(text.len()).any(|part| part == text.as_bytes())
+        memory.read_exact_at(&mut contents, block.as_ptr().addr() as u64).expect("a block of ours");
+        contents.windows(text.len()).any(|part| part == text.as_bytes())
     }
 
     #[test]
-    fn what_the_parser_has_read_of_a_key_is_wiped() {
+    fn wipes_parser_buffers() {
         // Bytes whose base64 is one word again and again.
-        let [usual, key] = [0xa7, 0xb6].map(|byte| encode("PRIVATE KEY", &[byte; 500]));
-        drop(PrivatePkcs8KeyDer::from_pem_slice(usual.as_bytes()));
-        assert!(is_left("p6enp6en"), "the control: the parser leaves it");
+        let [control, key] = [0xa7, 0xb6].map(|byte| encode("PRIVATE KEY", &[byte; 500]));
+        drop(PrivatePkcs8KeyDer::from_pem_slice(control.as_bytes()));
+        assert!(remains_in_heap("p6enp6en"), "the control: the parser leaves it");
         let readers: [fn(&[u8]); 3] = [
             |text| drop(private_key("t", text)),
             |text| drop(any_private_key("t", text)),
@@ -118,7 +118,7 @@ mod tests {
         ];
         for read in readers {
             read(key.as_bytes());
-            assert!(!is_left("tra2tra2"));
+            assert!(!remains_in_heap("tra2tra2"));
         }
     }
 }

@@ -23,7 +23,7 @@ impl EcKey {
     pub(super) fn generate() -> Result<Self, IdentityError> {
         EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING)
             .map(Self)
-            .map_err(|_| IdentityError::Crypto { doing: "make a key" })
+            .map_err(|_| IdentityError::Crypto { operation: "make a key" })
     }
 
     pub(super) fn from_pkcs8(der: &[u8]) -> Result<Self, String> {
@@ -33,7 +33,7 @@ impl EcKey {
     }
 
     pub(super) fn to_pkcs8(&self) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-        let document = self.0.to_pkcs8v1().map_err(|_| IdentityError::Crypto { doing: "encode a key" })?;
+        let document = self.0.to_pkcs8v1().map_err(|_| IdentityError::Crypto { operation: "encode a key" })?;
         Ok(Zeroizing::new(document.as_ref().to_vec()))
     }
 }
@@ -56,7 +56,7 @@ impl SigningKey for EcKey {
 }
 
 /// The CA of this certificate and key, and when it ends; or what is wrong with it.
-pub(super) fn issuer_of(
+pub(super) fn load_issuer(
     certificate: &CertificateDer<'_>,
     key: EcKey,
 ) -> Result<(Issuer<'static, EcKey>, SystemTime), String> {
@@ -81,15 +81,15 @@ pub(super) fn set_validity(params: &mut CertificateParams, not_before: SystemTim
 /// The subject in rcgen's form. Whatever this cannot express makes the proof of the CA fail, since issuer
 /// names are compared as bytes.
 fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, String> {
-    let odd = || "its subject has parts other than plain UTF-8 or printable text".to_owned();
+    let unsupported = || "its subject has parts other than plain UTF-8 or printable text".to_owned();
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
-        let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(odd)?.collect();
-        let text = attribute.as_str().map_err(|_| odd())?;
+        let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(unsupported)?.collect();
+        let text = attribute.as_str().map_err(|_| unsupported())?;
         let value = match attribute.attr_value().tag() {
             Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| odd())?),
-            _ => return Err(odd()),
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| unsupported())?),
+            _ => return Err(unsupported()),
         };
         name.push(DnType::CustomDnType(oid), value);
     }
@@ -106,6 +106,6 @@ fn key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 
 pub(super) fn random_hex() -> Result<String, IdentityError> {
     let mut bytes = [0u8; 4];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| IdentityError::Crypto { doing: "draw random bytes" })?;
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| IdentityError::Crypto { operation: "draw random bytes" })?;
     Ok(hex::encode(bytes))
 }

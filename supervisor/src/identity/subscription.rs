@@ -29,7 +29,7 @@ pub struct IdentityRequest {
 impl IdentityRequest {
     /// For an endpoint.
     #[must_use]
-    pub fn of<G>(endpoint: &Endpoint<G>) -> Self {
+    pub fn for_endpoint<G>(endpoint: &Endpoint<G>) -> Self {
         let Workload { id, tenant, spiffe_id, .. } = endpoint.workload.clone();
         Self { spiffe_id, workload: id, tenant, pod_uid: endpoint.pod_uid.clone() }
     }
@@ -44,13 +44,13 @@ impl IdentityRequest {
 /// Where SVIDs and the own trust domain's roots come from.
 pub trait IdentitySource: Send + Sync + 'static {
     /// Follows the SVID of one workload. May block briefly, so it is called from the control runtime.
-    fn subscribe(&self, who: IdentityRequest) -> Subscription;
+    fn subscribe(&self, request: IdentityRequest) -> Subscription;
 
     /// Follows the roots of the own trust domain. External CAs come from the policy: see [`TrustBundles::with_external`].
     fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>>;
 
     /// Follows the source's own input for ever, and updates all SVIDs and roots.
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()>;
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()>;
 
     /// What an operator should know of the source and its roots.
     fn warnings(&self) -> Vec<String> {
@@ -58,12 +58,12 @@ pub trait IdentitySource: Send + Sync + 'static {
     }
 
     /// What keeps the source from having any roots, and what to do about it.
-    fn problem(&self) -> Option<String> {
+    fn readiness_error(&self) -> Option<String> {
         None
     }
 
     /// How long ago the source last said that the roots are what they are, or began, if it never has.
-    fn age_of_roots(&self) -> Duration {
+    fn roots_age(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -73,7 +73,7 @@ pub trait IdentitySource: Send + Sync + 'static {
     }
 
     /// A JWT-SVID of this program itself, for the service `audience`. An error says what to do.
-    fn own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
+    fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
         let remedy =
             "the identity source has no JWT-SVIDs; set [identity] source to \"spire\", or use a token from a file";
         ready(Err(remedy.to_owned())).boxed()
@@ -92,7 +92,7 @@ pub enum TokenKeys {
 #[derive(Debug, Clone)]
 pub enum SvidState {
     /// The source was asked and has not answered yet.
-    Asked,
+    Requested,
     /// There is none yet.
     Pending(String),
     /// There is a good SVID.
@@ -100,7 +100,7 @@ pub enum SvidState {
         /// The SVID.
         svid: Svid,
         /// Why a newer one is not in force.
-        refused: Option<String>,
+        update_error: Option<String>,
     },
     /// There was one, and the workload has no right to it any more.
     Revoked(String),
@@ -108,12 +108,12 @@ pub enum SvidState {
 
 impl SvidState {
     /// Whether those who follow the SVID have to be told of this state after `before`.
-    pub(super) fn is_news_after(&self, before: &Self) -> bool {
-        match (before, self) {
-            (Self::Ready { svid: old, refused: one }, Self::Ready { svid: new, refused: other }) => {
-                old.certified_key.cert != new.certified_key.cert || one != other
+    pub(super) fn differs_from(&self, previous: &Self) -> bool {
+        match (previous, self) {
+            (Self::Ready { svid: old, update_error: left }, Self::Ready { svid: new, update_error: right }) => {
+                old.certified_key.cert != new.certified_key.cert || left != right
             }
-            (Self::Pending(one), Self::Pending(other)) | (Self::Revoked(one), Self::Revoked(other)) => one != other,
+            (Self::Pending(left), Self::Pending(right)) | (Self::Revoked(left), Self::Revoked(right)) => left != right,
             _ => true,
         }
     }
@@ -127,23 +127,23 @@ pub type Subscription = watch::Receiver<SvidState>;
 pub(super) struct Subscribers(Mutex<Vec<(IdentityRequest, watch::Sender<SvidState>)>>);
 
 impl Subscribers {
-    pub(super) fn add(&self, who: IdentityRequest, state: SvidState) -> Subscription {
+    pub(super) fn add(&self, request: IdentityRequest, state: SvidState) -> Subscription {
         let (sender, subscription) = watch::channel(state);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Closed subscriptions go when the list is full, so that it grows with the endpoints and not with time.
-        if all.len() == all.capacity() {
-            all.retain(|(_, sender)| !sender.is_closed());
+        if subscribers.len() == subscribers.capacity() {
+            subscribers.retain(|(_, sender)| !sender.is_closed());
         }
-        all.push((who, sender));
+        subscribers.push((request, sender));
         subscription
     }
 
     /// Tells each subscriber the state that `now` gives for its SVID; `None`: the state is unchanged.
-    pub(super) fn tell(&self, mut now: impl FnMut(&IdentityRequest, &SvidState) -> Option<SvidState>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|(_, sender)| !sender.is_closed());
-        for (who, sender) in all.iter() {
-            let state = now(who, &sender.borrow());
+    pub(super) fn update_all(&self, mut next_state: impl FnMut(&IdentityRequest, &SvidState) -> Option<SvidState>) {
+        let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        subscribers.retain(|(_, sender)| !sender.is_closed());
+        for (request, sender) in subscribers.iter() {
+            let state = next_state(request, &sender.borrow());
             if let Some(state) = state {
                 sender.send_replace(state);
             }

@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 
 use super::leaf::{Leaf, LeafError};
 use super::locked_key::LockedKey;
-use super::peer::{Usage, verify_against};
+use super::peer::{CertUsage, verify_against};
 use super::{IdentityError, RootSet};
 
 /// An X.509-SVID with its key. `Debug` shows nothing of the key.
@@ -40,14 +40,14 @@ impl Svid {
     /// # Errors
     /// When the leaf is not exactly `wanted`'s SVID, does not verify against `own`, or the key is not its key.
     pub fn load(
-        what: &str,
+        origin: &str,
         chain: Vec<CertificateDer<'static>>,
         key: &[u8],
-        wanted: &SpiffeId,
-        own: &RootSet,
+        expected: &SpiffeId,
+        roots: &RootSet,
     ) -> Result<Self, IdentityError> {
-        let (spiffe_id, leaf) = check_chain(what, &chain, wanted, own)?;
-        let mismatch = |problem: String| IdentityError::KeyMismatch { what: what.to_owned(), problem };
+        let (spiffe_id, leaf) = check_chain(origin, &chain, expected, roots)?;
+        let mismatch = |reason: String| IdentityError::KeyMismatch { origin: origin.to_owned(), reason };
         let key = LockedKey::new(&PrivatePkcs8KeyDer::from(key).into()).map_err(mismatch)?;
         let is_locked = key.is_locked();
         let certified_key = CertifiedKey::new(chain, Arc::new(key));
@@ -55,7 +55,7 @@ impl Svid {
         Ok(Self {
             spiffe_id,
             certified_key: Arc::new(certified_key),
-            renew_after: half_way(SystemTime::now(), leaf.not_after),
+            renew_after: midpoint(SystemTime::now(), leaf.not_after),
             not_after: leaf.not_after,
             lifetime: leaf.not_after.duration_since(leaf.not_before).unwrap_or_default(),
             is_locked,
@@ -81,30 +81,30 @@ impl fmt::Debug for Svid {
 }
 
 fn check_chain(
-    what: &str,
+    origin: &str,
     chain: &[CertificateDer<'static>],
-    wanted: &SpiffeId,
-    own: &RootSet,
+    expected: &SpiffeId,
+    roots: &RootSet,
 ) -> Result<(SpiffeId, Leaf), IdentityError> {
     let first = chain.first().ok_or_else(|| IdentityError::Pem {
-        what: what.to_owned(),
+        origin: origin.to_owned(),
         section: "certificate",
-        problem: "the chain is empty".to_owned(),
+        reason: "the chain is empty".to_owned(),
     })?;
-    let not_an_svid = |source| IdentityError::NotAnSvid { what: what.to_owned(), source };
+    let not_an_svid = |source| IdentityError::NotAnSvid { origin: origin.to_owned(), source };
     let leaf = Leaf::parse(first).map_err(not_an_svid)?;
     let found = leaf.spiffe_id.clone().ok_or_else(|| not_an_svid(LeafError::UriNames(0)))?;
-    if found != *wanted {
-        return Err(IdentityError::WrongIdentity { what: what.to_owned(), found, wanted: wanted.clone() });
+    if found != *expected {
+        return Err(IdentityError::WrongIdentity { origin: origin.to_owned(), found, expected: expected.clone() });
     }
     // It is presented to callers and to callees.
-    for usage in [Usage::Server, Usage::Client] {
-        verify_against(own, chain, wanted, usage, UnixTime::now())
-            .map_err(|source| IdentityError::Unverifiable { what: what.to_owned(), source })?;
+    for usage in [CertUsage::Server, CertUsage::Client] {
+        verify_against(roots, chain, expected, usage, UnixTime::now())
+            .map_err(|source| IdentityError::Unverifiable { origin: origin.to_owned(), source })?;
     }
     Ok((found, leaf))
 }
 
-fn half_way(now: SystemTime, end: SystemTime) -> SystemTime {
+fn midpoint(now: SystemTime, end: SystemTime) -> SystemTime {
     now + end.duration_since(now).unwrap_or_default() / 2
 }

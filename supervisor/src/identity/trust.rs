@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_proto::ids::{InvalidId, SpiffeId};
+use nova_proto::ids::{InvalidIdError, SpiffeId};
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::anchor_from_trusted_cert;
 
-use super::crl::Crls;
-use super::disk::{Access, name, read};
+use super::crl::CrlSet;
+use super::disk::{FileAccess, display_path, read};
 use super::leaf::{parse_certificate, system_time};
 use super::path::Root;
 use super::{IdentityError, pem};
@@ -28,8 +28,8 @@ impl TrustDomain {
         // The rule lives in one place: a name is valid exactly if an ID with it is. `a/b` would be domain `a`, path `b/x`.
         match SpiffeId::new(format!("spiffe://{name}/x")) {
             Ok(id) if id.trust_domain() == name => Ok(Self(name.to_owned())),
-            Ok(_) => Err(IdentityError::TrustDomain(InvalidId {
-                what: "trust domain",
+            Ok(_) => Err(IdentityError::TrustDomain(InvalidIdError {
+                kind: "trust domain",
                 value: name.chars().take(128).collect(),
                 rule: "it has no path",
             })),
@@ -67,8 +67,8 @@ impl RootSet {
     ///
     /// # Errors
     /// When the text holds no certificate, or one that is not a CA.
-    pub fn from_pem(what: &str, text: &[u8]) -> Result<Self, IdentityError> {
-        Self::from_der(what, pem::certificates(what, text)?)
+    pub fn from_pem(origin: &str, text: &[u8]) -> Result<Self, IdentityError> {
+        Self::from_der(origin, pem::certificates(origin, text)?)
     }
 
     /// Reads a PEM file with one or more CA certificates.
@@ -76,21 +76,21 @@ impl RootSet {
     /// # Errors
     /// When it cannot be read, or as [`RootSet::from_pem`].
     pub fn read(path: &Path) -> Result<Self, IdentityError> {
-        Self::from_pem(&name(path), &read(path, Access::Public)?)
+        Self::from_pem(&display_path(path), &read(path, FileAccess::Public)?)
     }
 
     /// Takes CA certificates as DER. `what` names them in errors.
     ///
     /// # Errors
     /// When there is none, or one is not a CA.
-    pub fn from_der(what: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
-        let refuse = |index, problem| IdentityError::Root { what: what.to_owned(), index, problem };
+    pub fn from_der(origin: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
+        let root_error = |index, reason| IdentityError::Root { origin: origin.to_owned(), index, reason };
         if certificates.is_empty() {
-            return Err(refuse(0, "there is none".to_owned()));
+            return Err(root_error(0, "there is none".to_owned()));
         }
         let mut set = Self { fingerprint: fingerprint(&certificates), certificates, ..Self::default() };
         for (index, der) in set.certificates.iter().enumerate() {
-            let (anchor, validity) = root(der).map_err(|problem| refuse(index + 1, problem))?;
+            let (anchor, validity) = parse_root(der).map_err(|reason| root_error(index + 1, reason))?;
             set.anchors.push(anchor);
             set.validity.push(validity);
         }
@@ -105,7 +105,7 @@ impl RootSet {
         let is_self_issued =
             |der: &CertificateDer<'_>| parse_certificate(der).is_ok_and(|fields| fields.subject() == fields.issuer());
         let (servers, cas): (Vec<_>, Vec<_>) =
-            certificates.into_iter().partition(|der| is_self_issued(der) && root(der).is_err());
+            certificates.into_iter().partition(|der| is_self_issued(der) && parse_root(der).is_err());
         let set = if cas.is_empty() && !servers.is_empty() { Self::default() } else { Self::from_der(name, cas)? };
         Ok(Self { servers, ..set })
     }
@@ -137,14 +137,14 @@ impl RootSet {
     /// Returns whether any CA is valid at `now`, or the set pins a server, whose validity is checked in the handshake.
     #[must_use]
     pub fn has_valid_root(&self, now: UnixTime) -> bool {
-        self.validity.iter().any(|time| contains(*time, now)) || !self.servers.is_empty()
+        self.validity.iter().any(|validity| is_within(*validity, now)) || !self.servers.is_empty()
     }
 
     /// When other anchors will be valid than at `now`; never, when nothing begins or ends after it.
     #[must_use]
     pub fn next_change(&self, now: UnixTime) -> Option<UnixTime> {
-        let changes = self.validity.iter().flat_map(|(first, last)| [*first, last.saturating_add(1)]);
-        let next = changes.filter(|at| *at > now.as_secs()).min()?;
+        let changes = self.validity.iter().flat_map(|(not_before, not_after)| [*not_before, not_after.saturating_add(1)]);
+        let next = changes.filter(|time| *time > now.as_secs()).min()?;
         Some(UnixTime::since_unix_epoch(Duration::from_secs(next)))
     }
 
@@ -157,27 +157,27 @@ impl RootSet {
 #[derive(Debug, Clone)]
 pub struct TrustBundles {
     trust_domain: TrustDomain,
-    own: Arc<RootSet>,
-    federated: BTreeMap<String, Federated>,
+    local_roots: Arc<RootSet>,
+    federated: BTreeMap<String, FederatedBundle>,
     external: BTreeMap<String, Arc<RootSet>>,
     /// External CAs whose certificates may name their holder otherwise than by a SPIFFE ID.
-    has_named_peers: BTreeSet<String>,
-    crls: Arc<Crls>,
+    named_peer_cas: BTreeSet<String>,
+    crls: Arc<CrlSet>,
 }
 
 /// Another trust domain whose bundle we have.
 #[derive(Debug, Clone)]
-pub struct Federated {
+pub struct FederatedBundle {
     /// What rules call it: the name of an external CA.
     pub name: String,
     /// Its roots, the only ones that count for its IDs.
     pub roots: Arc<RootSet>,
 }
 
-impl Federated {
+impl FederatedBundle {
     /// What rules call a trust domain that was given no other name.
     #[must_use]
-    pub fn usual_name(trust_domain: &str) -> String {
+    pub fn default_name(trust_domain: &str) -> String {
         trust_domain.replace(['.', '_'], "-")
     }
 }
@@ -185,13 +185,13 @@ impl Federated {
 impl TrustBundles {
     /// The own trust domain alone.
     #[must_use]
-    pub fn new(trust_domain: TrustDomain, own: Arc<RootSet>) -> Self {
+    pub fn new(trust_domain: TrustDomain, local_roots: Arc<RootSet>) -> Self {
         Self {
             trust_domain,
-            own,
+            local_roots,
             federated: BTreeMap::new(),
             external: BTreeMap::new(),
-            has_named_peers: BTreeSet::new(),
+            named_peer_cas: BTreeSet::new(),
             crls: Arc::default(),
         }
     }
@@ -201,31 +201,31 @@ impl TrustBundles {
     /// # Errors
     /// When two of them share a CA, so that the name of a peer's CA would depend on their order.
     pub fn with_external(&self, external: BTreeMap<String, Arc<RootSet>>) -> Result<Self, IdentityError> {
-        refuse_shared(&external)?;
+        reject_shared_cas(&external)?;
         Ok(Self { external, ..self.clone() })
     }
 
     /// The same with exactly these other trust domains, by their names.
     #[must_use]
-    pub fn with_federated(&self, federated: BTreeMap<String, Federated>) -> Self {
+    pub fn with_federated(&self, federated: BTreeMap<String, FederatedBundle>) -> Self {
         Self { federated, ..self.clone() }
     }
 
     /// All other trust domains, by their names.
     #[must_use]
-    pub fn all_federated(&self) -> &BTreeMap<String, Federated> {
+    pub fn all_federated(&self) -> &BTreeMap<String, FederatedBundle> {
         &self.federated
     }
 
     /// The same, where these external CAs may name their peers by DNS and common names.
     #[must_use]
-    pub fn with_names_of(&self, has_named_peers: BTreeSet<String>) -> Self {
-        Self { has_named_peers, ..self.clone() }
+    pub fn with_named_peer_cas(&self, named_peer_cas: BTreeSet<String>) -> Self {
+        Self { named_peer_cas, ..self.clone() }
     }
 
     /// The same with these revocation lists.
     #[must_use]
-    pub fn with_crls(&self, crls: Arc<Crls>) -> Self {
+    pub fn with_crls(&self, crls: Arc<CrlSet>) -> Self {
         Self { crls, ..self.clone() }
     }
 
@@ -237,25 +237,25 @@ impl TrustBundles {
 
     /// Its roots.
     #[must_use]
-    pub fn own(&self) -> &RootSet {
-        &self.own
+    pub fn local_roots(&self) -> &RootSet {
+        &self.local_roots
     }
 
     /// The bundle of another trust domain.
     #[must_use]
-    pub fn federated(&self, trust_domain: &str) -> Option<&Federated> {
+    pub fn federated(&self, trust_domain: &str) -> Option<&FederatedBundle> {
         self.federated.get(trust_domain)
     }
 
     /// Whether rules look at other names than SPIFFE IDs in certificates of the external CA `ca`.
     #[must_use]
     pub fn has_named_peers(&self, ca: &str) -> bool {
-        self.has_named_peers.contains(ca)
+        self.named_peer_cas.contains(ca)
     }
 
     /// The revocation lists.
     #[must_use]
-    pub fn crls(&self) -> &Crls {
+    pub fn crls(&self) -> &CrlSet {
         &self.crls
     }
 
@@ -263,7 +263,7 @@ impl TrustBundles {
     #[must_use]
     pub fn same_as(&self, other: &Self) -> bool {
         let domains = |bundles: &Self| -> Vec<_> {
-            let entry = |(domain, federated): (&String, &Federated)| {
+            let entry = |(domain, federated): (&String, &FederatedBundle)| {
                 (domain.clone(), federated.name.clone(), federated.roots.fingerprint().to_owned())
             };
             bundles.federated.iter().map(entry).collect()
@@ -272,8 +272,8 @@ impl TrustBundles {
             bundles.external.iter().map(|(name, roots)| (name.clone(), roots.fingerprint().to_owned())).collect()
         };
         self.trust_domain == other.trust_domain
-            && self.own.fingerprint() == other.own.fingerprint()
-            && self.has_named_peers == other.has_named_peers
+            && self.local_roots.fingerprint() == other.local_roots.fingerprint()
+            && self.named_peer_cas == other.named_peer_cas
             && domains(self) == domains(other)
             && external(self) == external(other)
             && self.crls.same_as(&other.crls)
@@ -285,10 +285,10 @@ impl TrustBundles {
     }
 }
 
-fn root(der: &CertificateDer<'static>) -> Result<(TrustAnchor<'static>, (u64, u64)), String> {
+fn parse_root(der: &CertificateDer<'static>) -> Result<(TrustAnchor<'static>, (u64, u64)), String> {
     let certificate = parse_certificate(der).map_err(|error| error.to_string())?;
     let constraints = certificate.basic_constraints().map_err(|error| error.to_string())?;
-    if !constraints.is_some_and(|found| found.value.ca) {
+    if !constraints.is_some_and(|extension| extension.value.ca) {
         return Err("it is not a CA (BasicConstraints CA:TRUE is missing)".to_owned());
     }
     let usage = certificate.key_usage().map_err(|error| error.to_string())?;
@@ -297,10 +297,10 @@ fn root(der: &CertificateDer<'static>) -> Result<(TrustAnchor<'static>, (u64, u6
     }
     let anchor = anchor_from_trusted_cert(der).map_err(|error| error.to_string())?.to_owned();
     let validity = certificate.validity();
-    Ok((anchor, (seconds(system_time(validity.not_before)), seconds(system_time(validity.not_after)))))
+    Ok((anchor, (unix_seconds(system_time(validity.not_before)), unix_seconds(system_time(validity.not_after)))))
 }
 
-fn refuse_shared(external: &BTreeMap<String, Arc<RootSet>>) -> Result<(), IdentityError> {
+fn reject_shared_cas(external: &BTreeMap<String, Arc<RootSet>>) -> Result<(), IdentityError> {
     for (first, roots) in external {
         for (second, others) in external.range::<String, _>(first..).skip(1) {
             if roots.anchors.iter().any(|a| others.anchors.iter().any(|b| same_key(a, b))) {
@@ -315,11 +315,11 @@ fn same_key(a: &TrustAnchor<'_>, b: &TrustAnchor<'_>) -> bool {
     a.subject == b.subject && a.subject_public_key_info == b.subject_public_key_info
 }
 
-fn contains((first, last): (u64, u64), now: UnixTime) -> bool {
-    (first..=last).contains(&now.as_secs())
+fn is_within((not_before, not_after): (u64, u64), now: UnixTime) -> bool {
+    (not_before..=not_after).contains(&now.as_secs())
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

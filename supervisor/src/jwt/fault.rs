@@ -4,7 +4,7 @@ use jsonwebtoken::errors::{Error, ErrorKind};
 
 /// Why a token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum TokenError {
     /// Two Authorization fields: another reader may take the other one.
     Repeated,
     /// Longer than any token.
@@ -33,7 +33,7 @@ pub enum Fault {
     Claims,
 }
 
-impl Fault {
+impl TokenError {
     /// The label for records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -55,7 +55,7 @@ impl Fault {
     }
 }
 
-impl From<Error> for Fault {
+impl From<Error> for TokenError {
     fn from(error: Error) -> Self {
         match error.kind() {
             ErrorKind::ExpiredSignature => Self::Expired,

@@ -11,16 +11,16 @@ use nova_proto::ids::SpiffeId;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::keys::{KeyError, KeySet};
-use super::label::shown;
-use super::source::Source;
-use super::{Fault, Peeked};
+use super::keys::{JwksError, KeySet};
+use super::label::escape_label;
+use super::source::JwksSource;
+use super::{TokenError, UnverifiedToken};
 use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
 use crate::net::ssrf_guard::AddressGuard;
 
 /// Values that one claim may have; of more, the first count.
-const MAX_VALUES: usize = 100;
+const MAX_CLAIM_VALUES: usize = 100;
 /// What SPIFFE JWT-SVIDs are signed with (section 2.1).
 const SVID_ALGORITHMS: [Algorithm; 8] = [
     Algorithm::RS256,
@@ -39,14 +39,14 @@ const SVID_MAX_AGE: Duration = Duration::from_hours(24);
 
 /// Keys, and since when.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct LoadedKeys {
     pub(super) keys: KeySet,
     /// When the keys were read; `None`: not yet.
-    pub(super) since: Option<SystemTime>,
+    pub(super) loaded_at: Option<SystemTime>,
 }
 
 /// An issuer of tokens.
-pub struct Issuer {
+pub struct TokenIssuer {
     /// What rules call it: `iss` of its tokens.
     pub(super) name: Arc<str>,
     /// Whom its tokens must be for; `None`: the workload itself, since these are SVIDs.
@@ -55,28 +55,28 @@ pub struct Issuer {
     leeway: Duration,
     /// How long keys are used without another look at their source; `None`: for ever.
     max_age: Option<Duration>,
-    pub(super) source: Source,
-    pub(super) known: ArcSwap<Known>,
+    pub(super) source: JwksSource,
+    pub(super) loaded: ArcSwap<LoadedKeys>,
     /// Why the last look at the source failed.
-    pub(super) problem: ArcSwapOption<String>,
+    pub(super) last_error: ArcSwapOption<String>,
     /// A token named a key that is not there.
-    pub(super) wanted: Notify,
+    pub(super) refresh_requested: Notify,
 }
 
 /// A token whose signature, audience and times were good.
-pub struct Verified {
+pub struct VerifiedToken {
     issuer: Arc<str>,
     subject: Option<Arc<str>>,
     claims: BTreeMap<String, Value>,
     /// End of its time, leeway included.
-    pub until: SystemTime,
+    pub expires_at: SystemTime,
     /// The keys that it was verified with.
-    known: Arc<Known>,
+    loaded: Arc<LoadedKeys>,
 }
 
-impl Issuer {
-    pub(super) fn configured(config: &TokenConfig, guard: &AddressGuard) -> Result<Self, KeyError> {
-        let source = Source::new(&config.keys, config.refresh, guard);
+impl TokenIssuer {
+    pub(super) fn from_config(config: &TokenConfig, guard: &AddressGuard) -> Result<Self, JwksError> {
+        let source = JwksSource::new(&config.keys, config.refresh, guard);
         let issuer = Self {
             name: config.issuer.as_str().into(),
             audiences: Some(config.audiences.clone()),
@@ -84,16 +84,16 @@ impl Issuer {
             leeway: config.leeway,
             max_age: source.is_remote().then_some(config.max_age),
             source,
-            known: ArcSwap::default(),
-            problem: ArcSwapOption::empty(),
-            wanted: Notify::new(),
+            loaded: ArcSwap::default(),
+            last_error: ArcSwapOption::empty(),
+            refresh_requested: Notify::new(),
         };
         issuer.read_file()?;
         Ok(issuer)
     }
 
-    pub(super) fn of_svids(trust_domain: &str, keys: TokenKeys) -> Result<Self, KeyError> {
-        let source = Source::svids(keys);
+    pub(super) fn for_svids(trust_domain: &str, keys: TokenKeys) -> Result<Self, JwksError> {
+        let source = JwksSource::for_svids(keys);
         let issuer = Self {
             name: format!("spiffe://{trust_domain}").into(),
             audiences: None,
@@ -101,84 +101,84 @@ impl Issuer {
             leeway: SVID_LEEWAY,
             max_age: source.is_remote().then_some(SVID_MAX_AGE),
             source,
-            known: ArcSwap::default(),
-            problem: ArcSwapOption::empty(),
-            wanted: Notify::new(),
+            loaded: ArcSwap::default(),
+            last_error: ArcSwapOption::empty(),
+            refresh_requested: Notify::new(),
         };
         // A trust domain need not have keys for tokens.
-        if matches!(&issuer.source, Source::File { path, .. } if path.exists()) {
+        if matches!(&issuer.source, JwksSource::File { path, .. } if path.exists()) {
             issuer.read_file()?;
         }
         Ok(issuer)
     }
 
     /// Whether there were keys at any time. A trust domain need not have any for tokens.
-    pub(super) fn has_been_read(&self) -> bool {
-        self.known.load().since.is_some()
+    pub(super) fn has_loaded_keys(&self) -> bool {
+        self.loaded.load().loaded_at.is_some()
     }
 
     /// Whether a token about `subject` can be one of our own trust domain.
-    pub(super) fn vouches_for(&self, subject: Option<&str>) -> bool {
+    pub(super) fn is_in_trust_domain(&self, subject: Option<&str>) -> bool {
         let id = subject.and_then(|subject| SpiffeId::new(subject).ok());
         id.is_some_and(|id| self.name.strip_prefix("spiffe://") == Some(id.trust_domain()))
     }
 
-    pub(super) fn verify(&self, token: &str, peeked: &Peeked, workload: &SpiffeId) -> Result<Verified, Fault> {
-        let algorithm = self.algorithm(&peeked.algorithm)?;
-        let known = self.known.load_full();
-        if known.keys.is_empty() || self.is_too_old(&known, SystemTime::now()) {
-            return Err(Fault::KeysUnavailable);
+    pub(super) fn verify(&self, token: &str, unverified: &UnverifiedToken, workload: &SpiffeId) -> Result<VerifiedToken, TokenError> {
+        let algorithm = self.allowed_algorithm(&unverified.algorithm)?;
+        let loaded = self.loaded.load_full();
+        if loaded.keys.is_empty() || self.is_stale(&loaded, SystemTime::now()) {
+            return Err(TokenError::KeysUnavailable);
         }
-        let Some(key) = known.keys.find(peeked.key_id.as_deref(), algorithm) else {
-            self.wanted.notify_one();
-            return Err(Fault::UnknownKey);
+        let Some(key) = loaded.keys.find(unverified.key_id.as_deref(), algorithm) else {
+            self.refresh_requested.notify_one();
+            return Err(TokenError::UnknownKey);
         };
         let data = decode::<BTreeMap<String, Value>>(token, key, &self.validation(algorithm, workload))?;
         let claims = data.claims;
         // The library takes a list for `iss`, the standard does not.
-        let text = |claim: &str| claims.get(claim).and_then(Value::as_str).map(Arc::<str>::from);
-        if self.audiences.is_some() && text("iss").as_ref() != Some(&self.name) {
-            return Err(Fault::Issuer);
+        let string_claim = |claim: &str| claims.get(claim).and_then(Value::as_str).map(Arc::<str>::from);
+        if self.audiences.is_some() && string_claim("iss").as_ref() != Some(&self.name) {
+            return Err(TokenError::Issuer);
         }
         let expires = claims.get("exp").and_then(Value::as_f64).filter(|exp| (0.0..1e11).contains(exp));
-        let until = UNIX_EPOCH + Duration::from_secs_f64(expires.ok_or(Fault::Claims)?) + self.leeway;
-        let subject = text("sub");
-        if self.audiences.is_none() && !self.vouches_for(subject.as_deref()) {
-            return Err(Fault::Claims);
+        let expires_at = UNIX_EPOCH + Duration::from_secs_f64(expires.ok_or(TokenError::Claims)?) + self.leeway;
+        let subject = string_claim("sub");
+        if self.audiences.is_none() && !self.is_in_trust_domain(subject.as_deref()) {
+            return Err(TokenError::Claims);
         }
-        Ok(Verified { issuer: Arc::clone(&self.name), subject, claims, until, known })
+        Ok(VerifiedToken { issuer: Arc::clone(&self.name), subject, claims, expires_at, loaded })
     }
 
     /// Whether a token that was verified before would be so now.
-    pub(super) fn still_verifies(&self, verified: &Verified) -> bool {
-        let known = self.known.load();
+    pub(super) fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
+        let loaded = self.loaded.load();
         let now = SystemTime::now();
-        Arc::ptr_eq(&known, &verified.known) && !self.is_too_old(&known, now) && now < verified.until
+        Arc::ptr_eq(&loaded, &verified.loaded) && !self.is_stale(&loaded, now) && now < verified.expires_at
     }
 
     /// What an operator should know.
     pub(super) fn warning(&self, now: SystemTime) -> Option<String> {
-        let known = self.known.load();
-        let problem = self.problem.load();
+        let loaded = self.loaded.load();
+        let last_error = self.last_error.load();
         // A trust domain need not have keys for tokens.
-        if self.audiences.is_none() && known.since.is_none() && problem.is_none() {
+        if self.audiences.is_none() && loaded.loaded_at.is_none() && last_error.is_none() {
             return None;
         }
-        let effect = match known.since {
+        let effect = match loaded.loaded_at {
             None => "its tokens are refused",
-            Some(_) if self.is_too_old(&known, now) => "the old ones are too old, and its tokens are refused",
-            Some(_) if problem.is_some() => "the old ones are still used",
+            Some(_) if self.is_stale(&loaded, now) => "the old ones are too old, and its tokens are refused",
+            Some(_) if last_error.is_some() => "the old ones are still used",
             Some(_) => return None,
         };
-        let silent = if known.since.is_none() { "they were not read yet" } else { "their source is silent" };
-        let why = problem.as_deref().map_or(silent, String::as_str);
-        Some(format!("keys of the token issuer {}: {effect}: {why}", self.name))
+        let default_cause = if loaded.loaded_at.is_none() { "they were not read yet" } else { "their source is silent" };
+        let cause = last_error.as_deref().map_or(default_cause, String::as_str);
+        Some(format!("keys of the token issuer {}: {effect}: {cause}", self.name))
     }
 
     /// The one algorithm that the token says, if this issuer signs with it.
-    fn algorithm(&self, said: &str) -> Result<Algorithm, Fault> {
-        let algorithm: Algorithm = said.parse().map_err(|_| Fault::Algorithm)?;
-        if self.algorithms.contains(&algorithm) { Ok(algorithm) } else { Err(Fault::Algorithm) }
+    fn allowed_algorithm(&self, alg: &str) -> Result<Algorithm, TokenError> {
+        let algorithm: Algorithm = alg.parse().map_err(|_| TokenError::Algorithm)?;
+        if self.algorithms.contains(&algorithm) { Ok(algorithm) } else { Err(TokenError::Algorithm) }
     }
 
     fn validation(&self, algorithm: Algorithm, workload: &SpiffeId) -> Validation {
@@ -199,40 +199,40 @@ impl Issuer {
         validation
     }
 
-    fn is_too_old(&self, known: &Known, now: SystemTime) -> bool {
-        let since = known.since.zip(self.max_age);
-        since.is_some_and(|(since, max_age)| now > since + max_age)
+    fn is_stale(&self, loaded: &LoadedKeys, now: SystemTime) -> bool {
+        let bound = loaded.loaded_at.zip(self.max_age);
+        bound.is_some_and(|(loaded_at, max_age)| now > loaded_at + max_age)
     }
 
-    fn read_file(&self) -> Result<(), KeyError> {
+    fn read_file(&self) -> Result<(), JwksError> {
         match self.source.read_file() {
             None => Ok(()),
             Some(keys) => {
-                self.take(keys?);
+                self.set_keys(keys?);
                 Ok(())
             }
         }
     }
 
-    pub(super) fn take(&self, keys: KeySet) {
-        self.problem.store(None);
-        self.known.store(Arc::new(Known { keys, since: Some(SystemTime::now()) }));
+    pub(super) fn set_keys(&self, keys: KeySet) {
+        self.last_error.store(None);
+        self.loaded.store(Arc::new(LoadedKeys { keys, loaded_at: Some(SystemTime::now()) }));
     }
 }
 
-impl Verified {
+impl VerifiedToken {
     /// The part that a decision needs: the issuer, the subject, and those of the `wanted` claims that the token has.
     #[must_use]
-    pub fn token<'a>(&self, wanted: impl Iterator<Item = &'a str>) -> Arc<Token> {
-        let claim = |name: &'a str| Some((Arc::from(name), values(name, self.claims.get(name)?)));
-        let claims = wanted.filter_map(claim).filter(|(_, values)| !values.is_empty()).collect();
+    pub fn to_policy_token<'a>(&self, claim_names: impl Iterator<Item = &'a str>) -> Arc<Token> {
+        let claim = |name: &'a str| Some((Arc::from(name), claim_values(name, self.claims.get(name)?)));
+        let claims = claim_names.filter_map(claim).filter(|(_, values)| !values.is_empty()).collect();
         Arc::new(Token { issuer: Arc::clone(&self.issuer), subject: self.subject.clone(), claims })
     }
 
     /// The token's subject and its issuer, as records name them.
     #[must_use]
-    pub fn label(&self) -> (String, String) {
-        (format!("token:{}", shown(self.subject.as_deref().unwrap_or_default())), shown(&self.issuer))
+    pub fn audit_labels(&self) -> (String, String) {
+        (format!("token:{}", escape_label(self.subject.as_deref().unwrap_or_default())), escape_label(&self.issuer))
     }
 
     /// The issuer's name.
@@ -243,15 +243,15 @@ impl Verified {
 }
 
 /// A claim as a list of texts. `scope` is one text of several words (RFC 8693, section 4.2); objects are no values.
-fn values(name: &str, value: &Value) -> Vec<Arc<str>> {
-    let one = |value: &Value| match value {
+fn claim_values(name: &str, value: &Value) -> Vec<Arc<str>> {
+    let scalar = |value: &Value| match value {
         Value::String(text) => Some(Arc::from(text.as_str())),
         Value::Bool(_) | Value::Number(_) => Some(Arc::from(value.to_string())),
         _ => None,
     };
     match value {
-        Value::String(words) if name == "scope" => words.split(' ').take(MAX_VALUES).map(Arc::from).collect(),
-        Value::Array(all) => all.iter().take(MAX_VALUES).filter_map(one).collect(),
-        other => one(other).into_iter().collect(),
+        Value::String(scopes) if name == "scope" => scopes.split(' ').take(MAX_CLAIM_VALUES).map(Arc::from).collect(),
+        Value::Array(items) => items.iter().take(MAX_CLAIM_VALUES).filter_map(scalar).collect(),
+        other => scalar(other).into_iter().collect(),
     }
 }

@@ -8,33 +8,33 @@ use thiserror::Error;
 /// Keys of one set; issuers have one or two at a time.
 const MAX_KEYS: usize = 64;
 /// Shortest RSA modulus, in characters of base64url: 2048 bits.
-const MIN_RSA: usize = 342;
+const MIN_RSA_MODULUS_LEN: usize = 342;
 
 /// Why a set of keys cannot be used.
 #[derive(Debug, Error)]
-pub enum KeyError {
+pub enum JwksError {
     /// The file cannot be read.
     #[error(transparent)]
     Read(#[from] nova_daemon::file_watch::ReadError),
     /// Not a set of keys.
-    #[error("{what} is no JSON Web Key Set: {problem}; write {{\"keys\": [...]}} with public keys")]
-    Form {
+    #[error("{origin} is no JSON Web Key Set: {reason}; write {{\"keys\": [...]}} with public keys")]
+    Invalid {
         /// Where it comes from.
-        what: String,
+        origin: String,
         /// What is wrong.
-        problem: String,
+        reason: String,
     },
     /// Nothing in it can verify a signature.
-    #[error("{what} has no key that verifies RS*, PS*, ES* or EdDSA signatures; add the issuer's public signing keys")]
+    #[error("{origin} has no key that verifies RS*, PS*, ES* or EdDSA signatures; add the issuer's public signing keys")]
     Empty {
         /// Where it comes from.
-        what: String,
+        origin: String,
     },
 }
 
 /// Which keys of a set count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum KeyUse {
     /// `use` is absent or `sig`.
     Signatures,
     /// `use` is `jwt-svid`, in a SPIFFE bundle.
@@ -43,16 +43,16 @@ pub(super) enum Purpose {
 
 /// The keys that were found.
 #[derive(Default)]
-pub struct KeySet(Vec<Key>);
+pub struct KeySet(Vec<VerificationKey>);
 
-struct Key {
+struct VerificationKey {
     id: Option<String>,
     algorithms: &'static [Algorithm],
     key: DecodingKey,
 }
 
 #[derive(Deserialize)]
-struct Document {
+struct JwksDocument {
     keys: Vec<serde_json::Value>,
 }
 
@@ -61,28 +61,28 @@ impl KeySet {
     ///
     /// # Errors
     /// When it is none, or no key in it can be used.
-    pub fn parse(what: &str, bytes: &[u8]) -> Result<Self, KeyError> {
-        Self::parse_for(what, bytes, Purpose::Signatures)
+    pub fn parse(origin: &str, bytes: &[u8]) -> Result<Self, JwksError> {
+        Self::parse_for(origin, bytes, KeyUse::Signatures)
     }
 
-    pub(super) fn parse_for(what: &str, bytes: &[u8], purpose: Purpose) -> Result<Self, KeyError> {
-        let form = |problem: String| KeyError::Form { what: what.to_owned(), problem };
-        let document: Document = serde_json::from_slice(bytes).map_err(|error| form(error.to_string()))?;
+    pub(super) fn parse_for(origin: &str, bytes: &[u8], key_use: KeyUse) -> Result<Self, JwksError> {
+        let invalid = |reason: String| JwksError::Invalid { origin: origin.to_owned(), reason };
+        let document: JwksDocument = serde_json::from_slice(bytes).map_err(|error| invalid(error.to_string()))?;
         if document.keys.len() > MAX_KEYS {
-            return Err(form(format!("more than {MAX_KEYS} keys")));
+            return Err(invalid(format!("more than {MAX_KEYS} keys")));
         }
-        let found: Vec<Key> = document.keys.into_iter().filter_map(|value| key(value, purpose)).collect();
-        if found.is_empty() { Err(KeyError::Empty { what: what.to_owned() }) } else { Ok(Self(found)) }
+        let keys: Vec<VerificationKey> = document.keys.into_iter().filter_map(|value| parse_key(value, key_use)).collect();
+        if keys.is_empty() { Err(JwksError::Empty { origin: origin.to_owned() }) } else { Ok(Self(keys)) }
     }
 
     /// The key for a token: the one of its id, or, for a token without one, the only one that fits.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<&DecodingKey> {
-        let mut fitting = self.0.iter().filter(|key| key.algorithms.contains(&algorithm));
+        let mut candidates = self.0.iter().filter(|key| key.algorithms.contains(&algorithm));
         match id {
-            Some(id) => fitting.find(|key| key.id.as_deref() == Some(id)).map(|key| &key.key),
+            Some(id) => candidates.find(|key| key.id.as_deref() == Some(id)).map(|key| &key.key),
             None => {
-                let (first, more) = (fitting.next()?, fitting.next());
-                more.is_none().then_some(&first.key)
+                let (first, second) = (candidates.next()?, candidates.next());
+                second.is_none().then_some(&first.key)
             }
         }
     }
@@ -92,22 +92,22 @@ impl KeySet {
     }
 }
 
-fn key(value: serde_json::Value, purpose: Purpose) -> Option<Key> {
+fn parse_key(value: serde_json::Value, key_use: KeyUse) -> Option<VerificationKey> {
     let jwk: Jwk = serde_json::from_value(value).ok()?;
-    let wanted = match (&jwk.common.public_key_use, purpose) {
-        (None | Some(PublicKeyUse::Signature), Purpose::Signatures) => true,
-        (Some(PublicKeyUse::Other(usage)), Purpose::Svids) => usage == "jwt-svid",
+    let use_matches = match (&jwk.common.public_key_use, key_use) {
+        (None | Some(PublicKeyUse::Signature), KeyUse::Signatures) => true,
+        (Some(PublicKeyUse::Other(usage)), KeyUse::Svids) => usage == "jwt-svid",
         _ => false,
     };
-    let algorithms = wanted.then(|| algorithms(&jwk)).flatten()?;
+    let algorithms = use_matches.then(|| supported_algorithms(&jwk)).flatten()?;
     let key = DecodingKey::from_jwk(&jwk).ok()?;
-    Some(Key { id: jwk.common.key_id, algorithms, key })
+    Some(VerificationKey { id: jwk.common.key_id, algorithms, key })
 }
 
 /// What a key of this kind can verify: the one that it says, or all of its family. A shared key verifies nothing here.
-fn algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
+fn supported_algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
     let family: &[Algorithm] = match &jwk.algorithm {
-        AlgorithmParameters::RSA(key) if key.n.len() >= MIN_RSA => &[
+        AlgorithmParameters::RSA(key) if key.n.len() >= MIN_RSA_MODULUS_LEN => &[
             Algorithm::RS256,
             Algorithm::RS384,
             Algorithm::RS512,
@@ -123,13 +123,13 @@ fn algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
         AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => &[Algorithm::EdDSA],
         _ => return None,
     };
-    let Some(said) = &jwk.common.key_algorithm else { return Some(family) };
-    let at = family.iter().position(|algorithm| same(*algorithm, *said))?;
-    family.get(at..=at)
+    let Some(declared) = &jwk.common.key_algorithm else { return Some(family) };
+    let index = family.iter().position(|algorithm| is_same_algorithm(*algorithm, *declared))?;
+    family.get(index..=index)
 }
 
-fn same(algorithm: Algorithm, said: KeyAlgorithm) -> bool {
-    format!("{algorithm:?}") == format!("{said:?}")
+fn is_same_algorithm(algorithm: Algorithm, declared: KeyAlgorithm) -> bool {
+    format!("{algorithm:?}") == format!("{declared:?}")
 }
 
 #[cfg(test)]
@@ -139,51 +139,51 @@ mod tests {
     const X: &str = "WKn-ZIGevcwGIyyrzFoZNBdaq9_TsqzGl96oc0CWuis";
     const Y: &str = "y77t-RvAHRKTsSGdIYUfweuOvwrvDD-Q3Hv5J0fSKbE";
 
-    fn ec(more: &str) -> String {
-        format!(r#"{{"kty":"EC","crv":"P-256","x":"{X}","y":"{Y}"{more}}}"#)
+    fn ec_key(extra_fields: &str) -> String {
+        format!(r#"{{"kty":"EC","crv":"P-256","x":"{X}","y":"{Y}"{extra_fields}}}"#)
     }
 
-    fn set(keys: &[String]) -> Result<KeySet, KeyError> {
+    fn parse_set(keys: &[String]) -> Result<KeySet, JwksError> {
         KeySet::parse("keys.json", format!(r#"{{"keys":[{}]}}"#, keys.join(",")).as_bytes())
     }
 
     #[test]
-    fn keys_that_are_shared_short_or_for_something_else_are_passed_over() {
-        let useless = [
+    fn skips_unusable_keys() {
+        let unusable = [
             r#"{"kty":"oct","k":"c2VjcmV0","kid":"a"}"#.to_owned(),
             r#"{"kty":"RSA","n":"AQAB","e":"AQAB","kid":"a"}"#.to_owned(),
             r#"{"kty":"EC","crv":"secp256k1","x":"AA","y":"AA","kid":"a"}"#.to_owned(),
             r#"{"kty":"future","kid":"a"}"#.to_owned(),
             "7".to_owned(),
-            ec(r#","use":"enc","kid":"a""#),
-            ec(r#","use":"jwt-svid","kid":"a""#),
-            ec(r#","alg":"ES384","kid":"a""#),
-            ec(r#","alg":"HS256","kid":"a""#),
+            ec_key(r#","use":"enc","kid":"a""#),
+            ec_key(r#","use":"jwt-svid","kid":"a""#),
+            ec_key(r#","alg":"ES384","kid":"a""#),
+            ec_key(r#","alg":"HS256","kid":"a""#),
         ];
-        for key in &useless {
-            assert!(matches!(set(std::slice::from_ref(key)), Err(KeyError::Empty { .. })), "{key}");
+        for key in &unusable {
+            assert!(matches!(parse_set(std::slice::from_ref(key)), Err(JwksError::Empty { .. })), "{key}");
         }
-        let mut all = useless.to_vec();
-        all.push(ec(r#","kid":"b""#));
-        let found = set(&all).expect("one key");
-        assert!(found.find(Some("b"), Algorithm::ES256).is_some());
-        assert!(found.find(Some("a"), Algorithm::ES256).is_none());
+        let mut all = unusable.to_vec();
+        all.push(ec_key(r#","kid":"b""#));
+        let key_set = parse_set(&all).expect("one key");
+        assert!(key_set.find(Some("b"), Algorithm::ES256).is_some());
+        assert!(key_set.find(Some("a"), Algorithm::ES256).is_none());
     }
 
     #[test]
-    fn what_is_no_set_is_refused_with_what_to_do() {
+    fn rejects_invalid_jwks() {
         for bad in ["", "[]", "{}", r#"{"keys":{}}"#, r#"{"keys":[]}"#, "\u{0}"] {
             let error = KeySet::parse("keys.json", bad.as_bytes()).err().expect("refused").to_string();
             assert!(error.contains("keys.json"), "{error}");
         }
-        let many = vec![ec(""); MAX_KEYS + 1];
-        assert!(matches!(set(&many), Err(KeyError::Form { .. })));
+        let many = vec![ec_key(""); MAX_KEYS + 1];
+        assert!(matches!(parse_set(&many), Err(JwksError::Invalid { .. })));
     }
 
     #[test]
-    fn a_key_is_found_by_its_id_and_algorithm_and_never_guessed() {
-        let found = set(&[ec(r#","kid":"a""#), ec(r#","kid":"b""#)]).expect("two keys");
-        assert!(found.find(Some("a"), Algorithm::ES256).is_some());
+    fn finds_key_by_id_and_algorithm() {
+        let key_set = parse_set(&[ec_key(r#","kid":"a""#), ec_key(r#","kid":"b""#)]).expect("two keys");
+        assert!(key_set.find(Some("a"), Algorithm::ES256).is_some());
         for (id, algorithm) in [
             (Some("c"), Algorithm::ES256),
             (Some("../a"), Algorithm::ES256),
@@ -191,8 +191,8 @@ mod tests {
             (Some("a"), Algorithm::HS256),
             (None, Algorithm::ES256),
         ] {
-            assert!(found.find(id, algorithm).is_none(), "{id:?} {algorithm:?}");
+            assert!(key_set.find(id, algorithm).is_none(), "{id:?} {algorithm:?}");
         }
-        assert!(set(&[ec("")]).expect("one key").find(None, Algorithm::ES256).is_some());
+        assert!(parse_set(&[ec_key("")]).expect("one key").find(None, Algorithm::ES256).is_some());
     }
 }

@@ -1,25 +1,25 @@
 //! How records write the texts of a token.
 
 /// Longest part of a name that is shown, in bytes. The decision's input has all of it.
-const LONGEST: usize = 256;
+const MAX_LABEL_LEN: usize = 256;
 
 /// Texts of an issuer are of any length and of any characters. Printable ASCII stands for itself, anything else and the
 /// backslash as `\u{...}`: no two texts look the same, and none does anything to a terminal.
-pub(super) fn shown(text: &str) -> String {
-    let mut shown = String::new();
-    for letter in text.chars() {
-        let before = shown.len();
-        match letter {
-            ' '..='~' if letter != '\\' => shown.push(letter),
-            other => shown.extend(other.escape_unicode()),
+pub(super) fn escape_label(text: &str) -> String {
+    let mut escaped = String::new();
+    for ch in text.chars() {
+        let prev_len = escaped.len();
+        match ch {
+            ' '..='~' if ch != '\\' => escaped.push(ch),
+            other => escaped.extend(other.escape_unicode()),
         }
-        if shown.len() > LONGEST {
-            shown.truncate(before);
-            shown.push_str("...");
+        if escaped.len() > MAX_LABEL_LEN {
+            escaped.truncate(prev_len);
+            escaped.push_str("...");
             break;
         }
     }
-    shown
+    escaped
 }
 
 #[cfg(test)]
@@ -27,11 +27,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_any_text_is_short_printable_and_its_own() {
-        assert_eq!(shown("alice@example.com"), "alice@example.com");
-        assert_eq!(shown("a\\u{62}\n\u{202e}\u{e9}"), "a\\u{5c}u{62}\\u{a}\\u{202e}\\u{e9}");
-        assert_eq!(shown(&"x".repeat(256)), "x".repeat(256));
-        assert_eq!(shown(&"x".repeat(257)), format!("{}...", "x".repeat(256)));
-        assert_eq!(shown(&"\u{e9}".repeat(1000)), format!("{}...", "\\u{e9}".repeat(42)));
+    fn escapes_and_truncates() {
+        assert_eq!(escape_label("alice@example.com"), "alice@example.com");
+        assert_eq!(escape_label("a\\u{62}\n\u{202e}\u{e9}"), "a\\u{5c}u{62}\\u{a}\\u{202e}\\u{e9}");
+        assert_eq!(escape_label(&"x".repeat(256)), "x".repeat(256));
+        assert_eq!(escape_label(&"x".repeat(257)), format!("{}...", "x".repeat(256)));
+        assert_eq!(escape_label(&"\u{e9}".repeat(1000)), format!("{}...", "\\u{e9}".repeat(42)));
     }
 }

@@ -20,11 +20,11 @@ use std::sync::Arc;
 
 use nova_proto::ids::SpiffeId;
 
-pub use fault::Fault;
-pub use follow::Timing;
-pub use issuer::{Issuer, Verified};
-pub use keys::{KeyError, KeySet};
-pub use peek::{MAX_TOKEN, Peeked};
+pub use fault::TokenError;
+pub use follow::RefreshTiming;
+pub use issuer::{TokenIssuer, VerifiedToken};
+pub use keys::{JwksError, KeySet};
+pub use peek::{MAX_TOKEN_LEN, UnverifiedToken};
 
 use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
@@ -32,60 +32,60 @@ use crate::net::ssrf_guard::AddressGuard;
 
 /// All issuers whose tokens are accepted.
 #[derive(Default)]
-pub struct Issuers {
-    configured: Vec<Arc<Issuer>>,
+pub struct TokenIssuers {
+    configured: Vec<Arc<TokenIssuer>>,
     /// Our own trust domain, whose tokens need not say who issued them.
-    own: Option<Arc<Issuer>>,
+    svid_issuer: Option<Arc<TokenIssuer>>,
 }
 
-impl Issuers {
+impl TokenIssuers {
     /// The configured ones. Keys in files are read now, those behind URLs by [`Issuers::follow`].
     ///
     /// # Errors
     /// The first file of keys that cannot be used.
-    pub fn open(configs: &[TokenConfig], guard: &AddressGuard) -> Result<Self, KeyError> {
-        let open = |config| Issuer::configured(config, guard).map(Arc::new);
-        Ok(Self { configured: configs.iter().map(open).collect::<Result<_, _>>()?, own: None })
+    pub fn open(configs: &[TokenConfig], guard: &AddressGuard) -> Result<Self, JwksError> {
+        let open = |config| TokenIssuer::from_config(config, guard).map(Arc::new);
+        Ok(Self { configured: configs.iter().map(open).collect::<Result<_, _>>()?, svid_issuer: None })
     }
 
     /// The same with JWT-SVIDs of `trust_domain`, as soon as there are `keys`.
     ///
     /// # Errors
     /// When they are in a file that is there and cannot be used.
-    pub fn with_svids(self, trust_domain: &str, keys: TokenKeys) -> Result<Self, KeyError> {
-        Ok(Self { own: Some(Arc::new(Issuer::of_svids(trust_domain, keys)?)), ..self })
+    pub fn with_svids(self, trust_domain: &str, keys: TokenKeys) -> Result<Self, JwksError> {
+        Ok(Self { svid_issuer: Some(Arc::new(TokenIssuer::for_svids(trust_domain, keys)?)), ..self })
     }
 
     /// Keeps the keys behind URLs fresh and takes those of the identity source, for ever. Files are followed as parts of the daemon.
-    pub async fn follow(self: Arc<Self>, timing: Timing) {
-        let all = self.iter().cloned();
-        futures_util::future::join_all(all.map(|issuer| async move { issuer.follow(timing).await })).await;
+    pub async fn refresh_keys(self: Arc<Self>, timing: RefreshTiming) {
+        let issuers = self.iter().cloned();
+        futures_util::future::join_all(issuers.map(|issuer| async move { issuer.refresh_keys(timing).await })).await;
     }
 
     /// Checks a token that was sent to `workload`.
     ///
     /// # Errors
     /// What is wrong with the token. Then it identifies nobody.
-    pub fn verify(&self, token: &str, workload: &SpiffeId) -> Result<Verified, Fault> {
-        let peeked = Peeked::parse(token.as_bytes())?;
-        self.issuer(&peeked)?.verify(token, &peeked, workload)
+    pub fn verify(&self, token: &str, workload: &SpiffeId) -> Result<VerifiedToken, TokenError> {
+        let unverified = UnverifiedToken::parse(token.as_bytes())?;
+        self.select_issuer(&unverified)?.verify(token, &unverified, workload)
     }
 
     /// Whether a token that was good before would be so now.
     #[must_use]
-    pub fn still_verifies(&self, verified: &Verified) -> bool {
+    pub fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
         let issuer = self.iter().find(|issuer| &*issuer.name == verified.issuer());
-        issuer.is_some_and(|issuer| issuer.still_verifies(verified))
+        issuer.is_some_and(|issuer| issuer.is_still_valid(verified))
     }
 
     /// All of them, our own trust domain last.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Issuer>> {
-        self.configured.iter().chain(&self.own)
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<TokenIssuer>> {
+        self.configured.iter().chain(&self.svid_issuer)
     }
 
-    fn issuer(&self, peeked: &Peeked) -> Result<&Issuer, Fault> {
-        let named = self.configured.iter().find(|issuer| peeked.issuer.as_deref() == Some(&*issuer.name));
-        let own = || self.own.as_ref().filter(|own| own.has_been_read() && own.vouches_for(peeked.subject.as_deref()));
-        named.or_else(own).map(Arc::as_ref).ok_or(Fault::Issuer)
+    fn select_issuer(&self, unverified: &UnverifiedToken) -> Result<&TokenIssuer, TokenError> {
+        let by_name = self.configured.iter().find(|issuer| unverified.issuer.as_deref() == Some(&*issuer.name));
+        let svid_issuer = || self.svid_issuer.as_ref().filter(|svid_issuer| svid_issuer.has_loaded_keys() && svid_issuer.is_in_trust_domain(unverified.subject.as_deref()));
+        by_name.or_else(svid_issuer).map(Arc::as_ref).ok_or(TokenError::Issuer)
     }
 }

@@ -5,14 +5,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Fault;
+use super::TokenError;
 
 /// Longest token, in bytes; identity providers stop at about the half.
-pub const MAX_TOKEN: usize = 8 * 1024;
+pub const MAX_TOKEN_LEN: usize = 8 * 1024;
 
 /// What chooses the key.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Peeked {
+pub struct UnverifiedToken {
     /// `alg`, as it stands there.
     pub algorithm: String,
     /// `kid`, if any.
@@ -38,33 +38,33 @@ struct Claims {
     sub: Option<String>,
 }
 
-impl Peeked {
+impl UnverifiedToken {
     /// Reads a compact JWS.
     ///
     /// # Errors
     /// When it is none, or demands an extension.
-    pub fn parse(token: &[u8]) -> Result<Self, Fault> {
-        if token.len() > MAX_TOKEN {
-            return Err(Fault::Oversized);
+    pub fn parse(token: &[u8]) -> Result<Self, TokenError> {
+        if token.len() > MAX_TOKEN_LEN {
+            return Err(TokenError::Oversized);
         }
         let mut parts = token.split(|byte| *byte == b'.');
         let (Some(header), Some(claims), Some(_signature), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(Fault::Malformed);
+            return Err(TokenError::Malformed);
         };
-        let header: Header = json(header)?;
+        let header: Header = decode_json(header)?;
         if header.crit.is_some() || header.b64.is_some() {
-            return Err(Fault::Critical);
+            return Err(TokenError::Critical);
         }
-        let claims: Claims = json(claims)?;
+        let claims: Claims = decode_json(claims)?;
         Ok(Self { algorithm: header.alg, key_id: header.kid, issuer: claims.iss, subject: claims.sub })
     }
 }
 
-fn json<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Result<T, Fault> {
-    let bytes = URL_SAFE_NO_PAD.decode(part).map_err(|_| Fault::Malformed)?;
-    serde_json::from_slice(&bytes).map_err(|_| Fault::Malformed)
+fn decode_json<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Result<T, TokenError> {
+    let bytes = URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Malformed)?;
+    serde_json::from_slice(&bytes).map_err(|_| TokenError::Malformed)
 }
 
 #[cfg(test)]
@@ -76,16 +76,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_and_what_demands_more_than_a_token_is_refused() {
-        let good = token(r#"{"alg":"ES256"}"#, "{}");
+    fn rejects_malformed_and_critical_tokens() {
+        let valid = token(r#"{"alg":"ES256"}"#, "{}");
         for bad in [
             &b""[..],
             b"a",
             b"a.b",
             b"..",
             b"a.b.c.d",
-            &good[1..],
-            &[&good[..], b"="].concat(),
+            &valid[1..],
+            &[&valid[..], b"="].concat(),
             &token("[]", "{}"),
             &token(r#"{"alg":7}"#, "{}"),
             &token(r#"{"kid":"a"}"#, "{}"),
@@ -93,23 +93,23 @@ mod tests {
             &token(r#"{"alg":"ES256"}"#, r#"{"iss":["a"]}"#),
             &token(r#"{"alg":"ES256"}"#, r#"{"iss":"a","iss":"b"}"#),
         ] {
-            let fault = Peeked::parse(bad).map(|peeked| peeked.algorithm);
-            let shown = String::from_utf8_lossy(bad).into_owned();
+            let result = UnverifiedToken::parse(bad).map(|parsed| parsed.algorithm);
+            let text = String::from_utf8_lossy(bad).into_owned();
             // A last part with padding is the verifier's to refuse.
-            assert!(fault == Err(Fault::Malformed) || shown.ends_with('='), "{shown}: {fault:?}");
+            assert!(result == Err(TokenError::Malformed) || text.ends_with('='), "{text}: {result:?}");
         }
         for critical in [r#"{"alg":"ES256","crit":["b64"],"b64":false}"#, r#"{"alg":"ES256","crit":[]}"#] {
-            assert_eq!(Peeked::parse(&token(critical, "{}")), Err(Fault::Critical));
+            assert_eq!(UnverifiedToken::parse(&token(critical, "{}")), Err(TokenError::Critical));
         }
-        assert_eq!(Peeked::parse(&vec![b'a'; MAX_TOKEN + 1]), Err(Fault::Oversized));
+        assert_eq!(UnverifiedToken::parse(&vec![b'a'; MAX_TOKEN_LEN + 1]), Err(TokenError::Oversized));
     }
 
     #[test]
-    fn key_urls_and_keys_in_a_header_are_not_read() {
+    fn ignores_embedded_keys_and_key_urls() {
         let header =
             r#"{"alg":"ES256","kid":"../../etc/passwd","jku":"http://169.254.169.254/","x5u":7,"x5c":{},"jwk":[]}"#;
-        let peeked = Peeked::parse(&token(header, r#"{"iss":"i","sub":"s"}"#)).expect("readable");
-        assert_eq!((peeked.algorithm.as_str(), peeked.key_id.as_deref()), ("ES256", Some("../../etc/passwd")));
-        assert_eq!((peeked.issuer.as_deref(), peeked.subject.as_deref()), (Some("i"), Some("s")));
+        let parsed = UnverifiedToken::parse(&token(header, r#"{"iss":"i","sub":"s"}"#)).expect("readable");
+        assert_eq!((parsed.algorithm.as_str(), parsed.key_id.as_deref()), ("ES256", Some("../../etc/passwd")));
+        assert_eq!((parsed.issuer.as_deref(), parsed.subject.as_deref()), (Some("i"), Some("s")));
     }
 }

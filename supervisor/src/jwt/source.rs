@@ -7,21 +7,21 @@ use std::time::Duration;
 use nova_daemon::file_watch;
 use tokio::sync::watch;
 
-use super::keys::{KeyError, KeySet, Purpose};
+use super::keys::{JwksError, KeySet, KeyUse};
 use crate::config::KeySource;
 use crate::identity::TokenKeys;
-use crate::net::http_client::Service;
+use crate::net::http_client::RemoteService;
 use crate::net::ssrf_guard::AddressGuard;
-use crate::policy::bundles::MAX_BYTES;
+use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// Where keys come from.
-pub(super) enum Source {
+pub(super) enum JwksSource {
     File {
         path: PathBuf,
-        purpose: Purpose,
+        key_use: KeyUse,
     },
     Url {
-        service: Service,
+        service: RemoteService,
         refresh: Duration,
     },
     /// The identity source. Its sets do not say of each key what it is for: SPIRE's agent sends keys of JWT-SVIDs and, since SPIRE 1.15, of
@@ -29,21 +29,21 @@ pub(super) enum Source {
     Identity(watch::Receiver<Arc<[u8]>>),
 }
 
-impl Source {
+impl JwksSource {
     pub(super) fn new(keys: &KeySource, refresh: Duration, guard: &AddressGuard) -> Self {
         match keys {
-            KeySource::File(path) => Self::File { path: path.clone(), purpose: Purpose::Signatures },
+            KeySource::File(path) => Self::File { path: path.clone(), key_use: KeyUse::Signatures },
             KeySource::Url { url, ca } => {
-                let service = Service { url: url.clone(), ca: ca.clone(), guard: Some(guard.clone()), uid: None };
+                let service = RemoteService { url: url.clone(), ca: ca.clone(), guard: Some(guard.clone()), uid: None };
                 Self::Url { service, refresh }
             }
         }
     }
 
-    pub(super) fn svids(keys: TokenKeys) -> Self {
+    pub(super) fn for_svids(keys: TokenKeys) -> Self {
         match keys {
-            TokenKeys::File(path) => Self::File { path, purpose: Purpose::Svids },
-            TokenKeys::Pushed(sets) => Self::Identity(sets),
+            TokenKeys::File(path) => Self::File { path, key_use: KeyUse::Svids },
+            TokenKeys::Pushed(bundles) => Self::Identity(bundles),
         }
     }
 
@@ -53,15 +53,15 @@ impl Source {
     }
 
     /// The keys of a file; `None` when they are elsewhere.
-    pub(super) fn read_file(&self) -> Option<Result<KeySet, KeyError>> {
+    pub(super) fn read_file(&self) -> Option<Result<KeySet, JwksError>> {
         match self {
             Self::Url { .. } | Self::Identity(_) => None,
-            Self::File { path, purpose } => Some(read(path, *purpose)),
+            Self::File { path, key_use } => Some(read_jwks(path, *key_use)),
         }
     }
 }
 
-pub(super) fn read(path: &Path, purpose: Purpose) -> Result<KeySet, KeyError> {
-    let bytes = file_watch::read(path, MAX_BYTES)?;
-    KeySet::parse_for(&path.display().to_string(), &bytes, purpose)
+pub(super) fn read_jwks(path: &Path, key_use: KeyUse) -> Result<KeySet, JwksError> {
+    let bytes = file_watch::read(path, MAX_BUNDLE_BYTES)?;
+    KeySet::parse_for(&path.display().to_string(), &bytes, key_use)
 }

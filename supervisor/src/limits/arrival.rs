@@ -7,57 +7,57 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::bucket::Bucket;
+use nova_daemon::bucket::TokenBucket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Connections of an endpoint that may be on their way at a time, on all threads together: enough that no thread waits for
 /// the acceptor, and few enough that another endpoint's task has its turn after a moment.
-const ON_THE_WAY: usize = 4;
+const MAX_PENDING_ACCEPTS: usize = 4;
 
 /// How the connections of one endpoint arrive.
-pub(crate) struct Arrivals {
-    rate: Bucket,
-    on_the_way: Arc<Semaphore>,
+pub(crate) struct AcceptLimiter {
+    rate: TokenBucket,
+    pending: Arc<Semaphore>,
 }
 
-impl Default for Arrivals {
+impl Default for AcceptLimiter {
     fn default() -> Self {
-        Self { rate: Bucket::default(), on_the_way: Arc::new(Semaphore::new(ON_THE_WAY)) }
+        Self { rate: TokenBucket::default(), pending: Arc::new(Semaphore::new(MAX_PENDING_ACCEPTS)) }
     }
 }
 
-impl Arrivals {
+impl AcceptLimiter {
     /// Counts one more connection against `rate` a second (0: no rate) and says how long it must wait for its turn.
     /// `None`: longer than `longest`.
-    pub(crate) fn take(&self, rate: u64, longest: Duration) -> Option<Duration> {
-        if rate == 0 { Some(Duration::ZERO) } else { self.rate.take_within(1, rate, longest) }
+    pub(crate) fn charge_rate(&self, rate: u64, max_wait: Duration) -> Option<Duration> {
+        if rate == 0 { Some(Duration::ZERO) } else { self.rate.acquire_within(1, rate, max_wait) }
     }
 
     /// Takes back the count of a connection.
-    pub(crate) fn give_back(&self, rate: u64) {
+    pub(crate) fn refund_rate(&self, rate: u64) {
         if rate != 0 {
-            self.rate.give_back(1, rate);
+            self.rate.release(1, rate);
         }
     }
 
     /// Waits until one more connection may be on its way.
-    pub(crate) async fn on_the_way(&self) -> OnTheWay {
+    pub(crate) async fn acquire(&self) -> AcceptPermit {
         // The semaphore is never closed, so a place always comes.
-        OnTheWay(Arc::clone(&self.on_the_way).acquire_owned().await.ok())
+        AcceptPermit(Arc::clone(&self.pending).acquire_owned().await.ok())
     }
 }
 
 /// The place of a connection that was accepted and whose task has not begun yet.
 #[must_use]
-pub struct OnTheWay(#[allow(dead_code, reason = "held for its Drop")] Option<OwnedSemaphorePermit>);
+pub struct AcceptPermit(#[allow(dead_code, reason = "held for its Drop")] Option<OwnedSemaphorePermit>);
 
-impl OnTheWay {
+impl AcceptPermit {
     /// Runs the task of the connection, and gives the place back as soon as the task waits for something.
-    pub async fn arrive(self, task: impl Future<Output = ()>) {
+    pub async fn run(self, task: impl Future<Output = ()>) {
         let mut task = std::pin::pin!(task);
-        let begun = futures_util::poll!(task.as_mut());
+        let first_poll = futures_util::poll!(task.as_mut());
         drop(self);
-        if begun.is_pending() {
+        if first_poll.is_pending() {
             task.await;
         }
     }
@@ -70,17 +70,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_few_connections_are_on_their_way_and_one_that_begins_makes_room() {
-        let arrivals = Arrivals::default();
-        let mut all = Vec::new();
-        while let Some(one) = arrivals.on_the_way().now_or_never() {
-            all.push(one);
+    async fn releases_permit_after_first_poll() {
+        let limiter = AcceptLimiter::default();
+        let mut permits = Vec::new();
+        while let Some(permit) = limiter.acquire().now_or_never() {
+            permits.push(permit);
         }
-        assert_eq!(all.len(), ON_THE_WAY);
-        let serving = all.remove(0).arrive(std::future::pending());
-        assert!(arrivals.on_the_way().now_or_never().is_none(), "nothing of it ran yet");
-        let mut serving = std::pin::pin!(serving);
-        assert!(serving.as_mut().now_or_never().is_none());
-        assert!(arrivals.on_the_way().now_or_never().is_some(), "it waits for something");
+        assert_eq!(permits.len(), MAX_PENDING_ACCEPTS);
+        let task = permits.remove(0).run(std::future::pending());
+        assert!(limiter.acquire().now_or_never().is_none(), "nothing of it ran yet");
+        let mut task = std::pin::pin!(task);
+        assert!(task.as_mut().now_or_never().is_none());
+        assert!(limiter.acquire().now_or_never().is_some(), "it waits for something");
     }
 }

@@ -19,22 +19,22 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::memory::Memory;
+use super::memory::MemoryCounter;
 
 /// The budget of the process.
 #[derive(Debug)]
-pub struct Budget {
+pub struct ConnectionBudget {
     connections: usize,
     spare: usize,
     endpoints: AtomicUsize,
     shared_used: AtomicUsize,
     live_slots: AtomicUsize,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryCounter>,
 }
 
 /// The budget as an operator sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BudgetView {
+pub struct BudgetSnapshot {
     /// All connections that the process may carry.
     pub connections: usize,
     /// Of them, those that belong to each endpoint alone.
@@ -45,12 +45,12 @@ pub struct BudgetView {
     pub shared_used: usize,
 }
 
-impl Budget {
+impl ConnectionBudget {
     /// The budget for a limit of `files` open files, and `memory` bytes for all connections together.
     #[must_use]
-    pub fn of(files: u64, memory: usize) -> Arc<Self> {
-        let part = usize::try_from(files / 8).unwrap_or(usize::MAX);
-        Self::new(part.saturating_mul(3), part, memory)
+    pub fn from_limits(files: u64, memory: usize) -> Arc<Self> {
+        let eighth = usize::try_from(files / 8).unwrap_or(usize::MAX);
+        Self::new(eighth.saturating_mul(3), eighth, memory)
     }
 
     /// Without a limit, for an endpoint that stands alone.
@@ -66,15 +66,15 @@ impl Budget {
             endpoints: AtomicUsize::new(0),
             shared_used: AtomicUsize::new(0),
             live_slots: AtomicUsize::new(1),
-            memory: Memory::limited(memory),
+            memory: MemoryCounter::with_limit(memory),
         })
     }
 
     /// The budget as of now.
     #[must_use]
-    pub fn view(&self) -> BudgetView {
+    pub fn snapshot(&self) -> BudgetSnapshot {
         let guaranteed = self.guaranteed();
-        BudgetView {
+        BudgetSnapshot {
             connections: self.connections,
             guaranteed,
             shared: self.shared(guaranteed),
@@ -84,12 +84,12 @@ impl Budget {
 
     /// The memory that connections hold, and its limit.
     #[must_use]
-    pub fn memory(&self) -> &Arc<Memory> {
+    pub fn memory(&self) -> &Arc<MemoryCounter> {
         &self.memory
     }
 
     /// Says how many instances serve the same endpoints now; 0 (not set) counts as 1.
-    pub fn share_with(&self, live_slots: u32) {
+    pub fn set_live_slots(&self, live_slots: u32) {
         let live_slots = usize::try_from(live_slots.max(1)).unwrap_or(usize::MAX);
         self.live_slots.store(live_slots, Ordering::Relaxed);
     }
@@ -110,70 +110,70 @@ impl Budget {
 
 /// One endpoint's part of the budget.
 #[derive(Debug)]
-pub(crate) struct Share {
-    budget: Arc<Budget>,
-    own_used: AtomicUsize,
+pub(crate) struct EndpointShare {
+    budget: Arc<ConnectionBudget>,
+    guaranteed_used: AtomicUsize,
     spare_used: AtomicUsize,
 }
 
 /// Where a connection's place came from, and goes back to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
-    Own,
+pub(crate) enum BudgetPool {
+    Guaranteed,
     Shared,
 }
 
-impl Share {
-    pub(crate) fn join(budget: &Arc<Budget>) -> Self {
+impl EndpointShare {
+    pub(crate) fn new(budget: &Arc<ConnectionBudget>) -> Self {
         budget.endpoints.fetch_add(1, Ordering::Relaxed);
-        Self { budget: Arc::clone(budget), own_used: AtomicUsize::new(0), spare_used: AtomicUsize::new(0) }
+        Self { budget: Arc::clone(budget), guaranteed_used: AtomicUsize::new(0), spare_used: AtomicUsize::new(0) }
     }
 
     /// Takes a place for a connection; `None` when both the endpoint's own part and the shared part are used up.
-    pub(crate) fn take(&self) -> Option<Place> {
+    pub(crate) fn try_acquire(&self) -> Option<BudgetPool> {
         let guaranteed = self.budget.guaranteed();
-        if one_more(&self.own_used, guaranteed) {
-            return Some(Place::Own);
+        if try_increment(&self.guaranteed_used, guaranteed) {
+            return Some(BudgetPool::Guaranteed);
         }
-        one_more(&self.budget.shared_used, self.budget.shared(guaranteed)).then_some(Place::Shared)
+        try_increment(&self.budget.shared_used, self.budget.shared(guaranteed)).then_some(BudgetPool::Shared)
     }
 
     /// Whether no other instance serves the endpoint.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_sole_instance(&self) -> bool {
         self.budget.live_slots() == 1
     }
 
     /// One of the endpoint's spare descriptors; false when they are used up.
-    pub(crate) fn take_spare(&self) -> bool {
-        one_more(&self.spare_used, self.budget.spare / self.budget.endpoints.load(Ordering::Relaxed).max(1))
+    pub(crate) fn try_acquire_spare(&self) -> bool {
+        try_increment(&self.spare_used, self.budget.spare / self.budget.endpoints.load(Ordering::Relaxed).max(1))
     }
 
-    pub(crate) fn give_back_spare(&self) {
+    pub(crate) fn release_spare(&self) {
         self.spare_used.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// This instance's part of a cap or rate of the endpoint: at least 1, but 0 stays 0.
-    pub(crate) fn part_of(&self, whole: u64) -> u64 {
+    pub(crate) fn instance_share(&self, total: u64) -> u64 {
         let slots = self.budget.live_slots() as u64;
-        if whole == 0 { 0 } else { (whole / slots).max(1) }
+        if total == 0 { 0 } else { (total / slots).max(1) }
     }
 
-    pub(crate) fn give_back(&self, place: Place) {
-        match place {
-            Place::Own => self.own_used.fetch_sub(1, Ordering::Relaxed),
-            Place::Shared => self.budget.shared_used.fetch_sub(1, Ordering::Relaxed),
+    pub(crate) fn release(&self, pool: BudgetPool) {
+        match pool {
+            BudgetPool::Guaranteed => self.guaranteed_used.fetch_sub(1, Ordering::Relaxed),
+            BudgetPool::Shared => self.budget.shared_used.fetch_sub(1, Ordering::Relaxed),
         };
     }
 }
 
-impl Drop for Share {
+impl Drop for EndpointShare {
     fn drop(&mut self) {
         self.budget.endpoints.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn one_more(used: &AtomicUsize, most: usize) -> bool {
-    used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| (used < most).then_some(used + 1)).is_ok()
+fn try_increment(used: &AtomicUsize, max: usize) -> bool {
+    used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| (used < max).then_some(used + 1)).is_ok()
 }
 
 #[cfg(test)]
@@ -181,57 +181,57 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_endpoint_can_take_anothers_share() {
-        let budget = Budget::new(40, 8, 0);
-        let (greedy, quiet) = (Share::join(&budget), Share::join(&budget));
-        let taken: Vec<_> = std::iter::from_fn(|| greedy.take()).collect();
-        assert_eq!(taken.len(), 30, "its own ten and all that is shared");
+    fn protects_guaranteed_share() {
+        let budget = ConnectionBudget::new(40, 8, 0);
+        let (greedy, quiet) = (EndpointShare::new(&budget), EndpointShare::new(&budget));
+        let acquired: Vec<_> = std::iter::from_fn(|| greedy.try_acquire()).collect();
+        assert_eq!(acquired.len(), 30, "its own ten and all that is shared");
         for _ in 0..10 {
-            assert_eq!(quiet.take(), Some(Place::Own));
+            assert_eq!(quiet.try_acquire(), Some(BudgetPool::Guaranteed));
         }
-        assert_eq!(quiet.take(), None);
-        assert_eq!(budget.view(), BudgetView { connections: 40, guaranteed: 10, shared: 20, shared_used: 20 });
-        for place in taken {
-            greedy.give_back(place);
+        assert_eq!(quiet.try_acquire(), None);
+        assert_eq!(budget.snapshot(), BudgetSnapshot { connections: 40, guaranteed: 10, shared: 20, shared_used: 20 });
+        for pool in acquired {
+            greedy.release(pool);
         }
-        assert_eq!(quiet.take(), Some(Place::Shared));
+        assert_eq!(quiet.try_acquire(), Some(BudgetPool::Shared));
     }
 
     #[test]
-    fn an_endpoint_that_joins_a_full_node_has_its_share_at_once() {
-        let budget = Budget::new(40, 8, 0);
-        let first = Share::join(&budget);
-        assert_eq!(std::iter::from_fn(|| first.take()).count(), 40);
-        let second = Share::join(&budget);
-        assert_eq!(std::iter::from_fn(|| second.take()).count(), 10);
+    fn grants_share_on_full_node() {
+        let budget = ConnectionBudget::new(40, 8, 0);
+        let first = EndpointShare::new(&budget);
+        assert_eq!(std::iter::from_fn(|| first.try_acquire()).count(), 40);
+        let second = EndpointShare::new(&budget);
+        assert_eq!(std::iter::from_fn(|| second.try_acquire()).count(), 10);
         drop(second);
-        assert_eq!(budget.view().guaranteed, 20);
+        assert_eq!(budget.snapshot().guaranteed, 20);
     }
 
     #[test]
-    fn spare_descriptors_have_equal_parts_too() {
-        let budget = Budget::new(40, 8, 0);
-        let (greedy, quiet) = (Share::join(&budget), Share::join(&budget));
-        assert_eq!(std::iter::repeat_with(|| greedy.take_spare()).take_while(|taken| *taken).count(), 4);
-        assert!(quiet.take_spare());
-        greedy.give_back_spare();
-        assert!(greedy.take_spare() && !greedy.take_spare());
+    fn splits_spare_descriptors_equally() {
+        let budget = ConnectionBudget::new(40, 8, 0);
+        let (greedy, quiet) = (EndpointShare::new(&budget), EndpointShare::new(&budget));
+        assert_eq!(std::iter::repeat_with(|| greedy.try_acquire_spare()).take_while(|acquired| *acquired).count(), 4);
+        assert!(quiet.try_acquire_spare());
+        greedy.release_spare();
+        assert!(greedy.try_acquire_spare() && !greedy.try_acquire_spare());
     }
 
     #[test]
-    fn what_an_endpoint_may_have_is_divided_by_those_who_serve_it() {
-        let budget = Budget::unlimited();
-        let share = Share::join(&budget);
-        assert_eq!(share.part_of(900), 900, "alone until somebody says otherwise");
-        for (slots, part) in [(0, 900), (1, 900), (2, 450), (7, 128), (1000, 1), (u32::MAX, 1)] {
-            budget.share_with(slots);
-            assert_eq!((share.part_of(900), share.part_of(0)), (part, 0), "{slots}");
+    fn divides_limits_among_instances() {
+        let budget = ConnectionBudget::unlimited();
+        let share = EndpointShare::new(&budget);
+        assert_eq!(share.instance_share(900), 900, "alone until somebody says otherwise");
+        for (slots, expected) in [(0, 900), (1, 900), (2, 450), (7, 128), (1000, 1), (u32::MAX, 1)] {
+            budget.set_live_slots(slots);
+            assert_eq!((share.instance_share(900), share.instance_share(0)), (expected, 0), "{slots}");
         }
     }
 
     #[test]
-    fn the_budget_leaves_a_quarter_of_the_files_for_everything_else() {
-        assert_eq!(Budget::of(1024, 0).view().connections, 384);
-        assert_eq!(Budget::of(0, 0).view().connections, 0);
+    fn reserves_quarter_of_file_limit() {
+        assert_eq!(ConnectionBudget::from_limits(1024, 0).snapshot().connections, 384);
+        assert_eq!(ConnectionBudget::from_limits(0, 0).snapshot().connections, 0);
     }
 }

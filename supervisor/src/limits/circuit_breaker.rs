@@ -21,12 +21,12 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use crate::reason::Reason;
 
 /// How long a failed dial counts for others too: long enough to break a storm, short enough for a server that restarts.
-const DEAD: Duration = Duration::from_secs(1);
+const UNHEALTHY_TTL: Duration = Duration::from_secs(1);
 /// How long a successful dial counts for others too.
-const ALIVE: Duration = Duration::from_secs(30);
+const HEALTHY_TTL: Duration = Duration::from_secs(30);
 /// Most destinations that are remembered while not in use. Those in use are bounded by the endpoint's connections,
 /// which are counted elsewhere.
-const IDLE_MOST: usize = 256;
+const MAX_IDLE_ENTRIES: usize = 256;
 
 /// A failed dial: the reason, which check failed, and the address that it is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,97 +41,97 @@ pub struct DialFailure {
 
 /// The destinations of one endpoint.
 #[derive(Default)]
-pub struct Destinations {
-    known: Mutex<Known>,
+pub struct CircuitBreakers {
+    map: Mutex<DestinationMap>,
 }
 
 #[derive(Default)]
-struct Known {
+struct DestinationMap {
     by_key: HashMap<String, Arc<Destination>>,
     /// How many entries there may be before unused ones are looked for.
-    room: usize,
+    prune_threshold: usize,
 }
 
 struct Destination {
-    turn: Arc<Semaphore>,
-    state: Mutex<State>,
+    probe: Arc<Semaphore>,
+    state: Mutex<BreakerState>,
     open: AtomicUsize,
     /// Notified when a connection to the destination closes.
     closed: Notify,
 }
 
 #[derive(Clone, Copy)]
-enum State {
+enum BreakerState {
     Unknown,
-    Alive(Instant),
-    Dead(Instant, DialFailure),
+    Healthy(Instant),
+    Unhealthy(Instant, DialFailure),
 }
 
 /// A dial that may start. If it is dropped before `answered` or `failed`, it says nothing about the destination.
-pub struct Trial {
+pub struct DialAttempt {
     destination: Arc<Destination>,
-    turn: Option<OwnedSemaphorePermit>,
+    probe_permit: Option<OwnedSemaphorePermit>,
     /// When the dial began.
-    since: Instant,
+    started_at: Instant,
 }
 
-impl Destinations {
+impl CircuitBreakers {
     /// Waits for the turn to dial the destination `key`; there is no wait if it is known to answer.
     ///
     /// # Errors
     /// The failure of another dial, when the destination is known to be dead.
-    pub async fn trial(&self, key: &str) -> Result<Trial, DialFailure> {
-        let destination = self.of(key);
+    pub async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, DialFailure> {
+        let destination = self.get_or_insert(key);
         let since = Instant::now();
-        if let Some(known) = destination.verdict(since) {
-            return known.map(|()| Trial { destination, turn: None, since });
+        if let Some(outcome) = destination.cached_outcome(since) {
+            return outcome.map(|()| DialAttempt { destination, probe_permit: None, started_at: since });
         }
         // The semaphore is never closed, so a turn always comes.
-        let turn = Arc::clone(&destination.turn).acquire_owned().await.ok();
-        match destination.verdict(since) {
+        let probe_permit = Arc::clone(&destination.probe).acquire_owned().await.ok();
+        match destination.cached_outcome(since) {
             Some(Err(failure)) => Err(failure),
-            Some(Ok(())) => Ok(Trial { destination, turn: None, since: Instant::now() }),
-            None => Ok(Trial { destination, turn, since: Instant::now() }),
+            Some(Ok(())) => Ok(DialAttempt { destination, probe_permit: None, started_at: Instant::now() }),
+            None => Ok(DialAttempt { destination, probe_permit, started_at: Instant::now() }),
         }
     }
 
-    fn of(&self, key: &str) -> Arc<Destination> {
-        let mut known = lock(&self.known);
-        if let Some(destination) = known.by_key.get(key) {
+    fn get_or_insert(&self, key: &str) -> Arc<Destination> {
+        let mut map = lock(&self.map);
+        if let Some(destination) = map.by_key.get(key) {
             return Arc::clone(destination);
         }
-        if known.by_key.len() >= known.room.max(IDLE_MOST) {
-            known.make_room();
+        if map.by_key.len() >= map.prune_threshold.max(MAX_IDLE_ENTRIES) {
+            map.prune();
         }
         // Always put into the map, even a full one: its count and state must hold for the next dial as well.
         let destination = Arc::new(Destination::default());
-        known.by_key.insert(key.to_owned(), Arc::clone(&destination));
+        map.by_key.insert(key.to_owned(), Arc::clone(&destination));
         destination
     }
 }
 
-impl Known {
+impl DestinationMap {
     /// Forgets unused destinations: those of which nothing is known any more, and half of the others, the ones heard of
     /// longest ago. This is due again when there are twice as many entries as are left now.
-    fn make_room(&mut self) {
+    fn prune(&mut self) {
         let is_in_use = |destination: &Arc<Destination>| Arc::strong_count(destination) > 1;
-        self.by_key.retain(|_, destination| is_in_use(destination) || destination.is_worth_keeping());
+        self.by_key.retain(|_, destination| is_in_use(destination) || destination.is_fresh());
         let idle = self.by_key.values().filter(|destination| !is_in_use(destination));
-        let mut heard: Vec<_> = idle.map(|destination| destination.heard_of()).collect();
-        if heard.len() > IDLE_MOST / 2 {
-            heard.sort_unstable();
-            let half = heard[heard.len() / 2];
-            self.by_key.retain(|_, destination| is_in_use(destination) || destination.heard_of() > half);
+        let mut update_times: Vec<_> = idle.map(|destination| destination.updated_at()).collect();
+        if update_times.len() > MAX_IDLE_ENTRIES / 2 {
+            update_times.sort_unstable();
+            let median = update_times[update_times.len() / 2];
+            self.by_key.retain(|_, destination| is_in_use(destination) || destination.updated_at() > median);
         }
-        self.room = self.by_key.len() * 2;
+        self.prune_threshold = self.by_key.len() * 2;
     }
 }
 
 impl Default for Destination {
     fn default() -> Self {
         Self {
-            turn: Arc::new(Semaphore::new(1)),
-            state: Mutex::new(State::Unknown),
+            probe: Arc::new(Semaphore::new(1)),
+            state: Mutex::new(BreakerState::Unknown),
             open: AtomicUsize::new(0),
             closed: Notify::new(),
         }
@@ -140,68 +140,68 @@ impl Default for Destination {
 
 impl Destination {
     /// What is known of the destination, for a dial that waits since `since`. `None`: the dial must find out.
-    fn verdict(&self, since: Instant) -> Option<Result<(), DialFailure>> {
+    fn cached_outcome(&self, since: Instant) -> Option<Result<(), DialFailure>> {
         match *lock(&self.state) {
-            State::Alive(at) if at.elapsed() < ALIVE => Some(Ok(())),
+            BreakerState::Healthy(at) if at.elapsed() < HEALTHY_TTL => Some(Ok(())),
             // A dial that failed while this one waited counts for this one too, however long ago it ended.
-            State::Dead(at, failure) if at.elapsed() < DEAD || at > since => Some(Err(failure)),
-            State::Unknown | State::Alive(_) | State::Dead(..) => None,
+            BreakerState::Unhealthy(at, failure) if at.elapsed() < UNHEALTHY_TTL || at > since => Some(Err(failure)),
+            BreakerState::Unknown | BreakerState::Healthy(_) | BreakerState::Unhealthy(..) => None,
         }
     }
 
     /// When a dial last succeeded or failed, if ever.
-    fn heard_of(&self) -> Option<Instant> {
+    fn updated_at(&self) -> Option<Instant> {
         match *lock(&self.state) {
-            State::Unknown => None,
-            State::Alive(at) | State::Dead(at, _) => Some(at),
+            BreakerState::Unknown => None,
+            BreakerState::Healthy(at) | BreakerState::Unhealthy(at, _) => Some(at),
         }
     }
 
-    fn is_worth_keeping(&self) -> bool {
+    fn is_fresh(&self) -> bool {
         match *lock(&self.state) {
-            State::Unknown => false,
-            State::Alive(at) => at.elapsed() < ALIVE,
-            State::Dead(at, _) => at.elapsed() < DEAD,
+            BreakerState::Unknown => false,
+            BreakerState::Healthy(at) => at.elapsed() < HEALTHY_TTL,
+            BreakerState::Unhealthy(at, _) => at.elapsed() < UNHEALTHY_TTL,
         }
     }
 }
 
 /// A connection's place under the cap for its destination; given back when dropped.
-pub struct Place(Arc<Destination>);
+pub struct DestinationPermit(Arc<Destination>);
 
-impl Drop for Place {
+impl Drop for DestinationPermit {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Release);
         self.0.closed.notify_one();
     }
 }
 
-impl Trial {
+impl DialAttempt {
     /// Takes a place for one more connection; waits while `most` are open. The caller sets a deadline.
-    pub async fn place(&self, most: usize) -> Place {
-        let one_more = |open: usize| (open < most).then_some(open + 1);
-        while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, one_more).is_err() {
+    pub async fn acquire_permit(&self, max: usize) -> DestinationPermit {
+        let increment = |open: usize| (open < max).then_some(open + 1);
+        while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
             // `Notify` remembers a close that comes before this wait, but only one.
             self.destination.closed.notified().await;
         }
         // If there is still room, the next waiter may go on as well.
-        if self.destination.open.load(Ordering::Acquire) < most {
+        if self.destination.open.load(Ordering::Acquire) < max {
             self.destination.closed.notify_one();
         }
-        Place(Arc::clone(&self.destination))
+        DestinationPermit(Arc::clone(&self.destination))
     }
 
     /// The destination accepts connections: all waiting dials may start.
-    pub fn answered(&mut self) {
-        *lock(&self.destination.state) = State::Alive(Instant::now());
-        self.turn = None;
+    pub fn record_success(&mut self) {
+        *lock(&self.destination.state) = BreakerState::Healthy(Instant::now());
+        self.probe_permit = None;
     }
 
     /// The dial failed: waiting dials fail with it, unless another dial was answered since this one began.
-    pub fn failed(&mut self, failure: DialFailure) {
+    pub fn record_failure(&mut self, failure: DialFailure) {
         let mut state = lock(&self.destination.state);
-        if !matches!(*state, State::Alive(at) if at >= self.since) {
-            *state = State::Dead(Instant::now(), failure);
+        if !matches!(*state, BreakerState::Healthy(at) if at >= self.started_at) {
+            *state = BreakerState::Unhealthy(Instant::now(), failure);
         }
     }
 }
@@ -218,132 +218,132 @@ mod tests {
 
     use super::*;
 
-    const GONE: DialFailure = DialFailure { reason: Reason::UpstreamRefused, detail: "", addr: None };
+    const REFUSED: DialFailure = DialFailure { reason: Reason::UpstreamRefused, detail: "", addr: None };
 
     /// What is ready now.
-    fn now<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    fn poll_once<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
         match future.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(value) => Some(value),
             Poll::Pending => None,
         }
     }
 
-    fn at_once(destinations: &Destinations, key: &str) -> Option<Result<Trial, DialFailure>> {
-        now(std::pin::pin!(destinations.trial(key)))
+    fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, DialFailure>> {
+        poll_once(std::pin::pin!(breakers.begin_attempt(key)))
     }
 
     /// Whether the next dial is refused with the failure of one that began at `since`, or that was too long ago.
-    fn is_dead(destinations: &Destinations, key: &str, since: Instant) -> bool {
-        at_once(destinations, key).expect("known").err() == Some(GONE) || since.elapsed() >= DEAD
+    fn is_unhealthy(breakers: &CircuitBreakers, key: &str, since: Instant) -> bool {
+        try_begin(breakers, key).expect("known").err() == Some(REFUSED) || since.elapsed() >= UNHEALTHY_TTL
     }
 
     /// A place that is free now.
-    fn place(trial: &Trial, most: usize) -> Option<Place> {
-        now(std::pin::pin!(trial.place(most)))
+    fn try_acquire(attempt: &DialAttempt, max: usize) -> Option<DestinationPermit> {
+        poll_once(std::pin::pin!(attempt.acquire_permit(max)))
     }
 
     #[test]
-    fn a_destination_where_somebody_was_answered_is_not_dead_whatever_came_of_it() {
-        let destinations = Destinations::default();
-        let trial = || at_once(&destinations, "a:1").expect("nobody else dials").expect("not dead");
-        let mut broken_off = trial();
-        broken_off.answered();
-        broken_off.failed(GONE);
+    fn ignores_failure_after_newer_success() {
+        let breakers = CircuitBreakers::default();
+        let begin = || try_begin(&breakers, "a:1").expect("nobody else dials").expect("not dead");
+        let mut interrupted = begin();
+        interrupted.record_success();
+        interrupted.record_failure(REFUSED);
         // `slow` began before `fast` was answered.
-        let (mut slow, mut fast) = (trial(), trial());
-        fast.answered();
-        slow.failed(GONE);
+        let (mut slow, mut fast) = (begin(), begin());
+        fast.record_success();
+        slow.record_failure(REFUSED);
         // This dial began after the last answer, so its failure counts.
         let since = Instant::now();
-        trial().failed(GONE);
-        assert!(is_dead(&destinations, "a:1", since));
+        begin().record_failure(REFUSED);
+        assert!(is_unhealthy(&breakers, "a:1", since));
     }
 
     #[test]
-    fn one_dial_finds_out_for_all_that_a_destination_is_dead() {
-        let destinations = Destinations::default();
-        let mut first = at_once(&destinations, "a:1").expect("nobody else dials").expect("nothing is known");
-        let mut others: Vec<_> = (0..50).map(|_| Box::pin(destinations.trial("a:1"))).collect();
-        assert!(others.iter_mut().all(|other| now(other.as_mut()).is_none()), "they wait");
-        assert!(at_once(&destinations, "b:1").is_some_and(|trial| trial.is_ok()), "another destination does not");
+    fn fails_waiters_when_probe_fails() {
+        let breakers = CircuitBreakers::default();
+        let mut first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let mut others: Vec<_> = (0..50).map(|_| Box::pin(breakers.begin_attempt("a:1"))).collect();
+        assert!(others.iter_mut().all(|other| poll_once(other.as_mut()).is_none()), "they wait");
+        assert!(try_begin(&breakers, "b:1").is_some_and(|attempt| attempt.is_ok()), "another destination does not");
         let since = Instant::now();
-        first.failed(GONE);
+        first.record_failure(REFUSED);
         drop(first);
         for other in &mut others {
-            assert_eq!(now(other.as_mut()).expect("its turn").err(), Some(GONE));
+            assert_eq!(poll_once(other.as_mut()).expect("its turn").err(), Some(REFUSED));
         }
-        assert!(is_dead(&destinations, "a:1", since));
+        assert!(is_unhealthy(&breakers, "a:1", since));
     }
 
     #[test]
-    fn everybody_dials_a_destination_that_answers() {
-        let destinations = Destinations::default();
-        let mut first = at_once(&destinations, "a:1").expect("nobody else dials").expect("nothing is known");
-        let mut other = Box::pin(destinations.trial("a:1"));
-        assert!(now(other.as_mut()).is_none());
-        first.answered();
-        let held: Vec<_> = (0..50).map(|_| at_once(&destinations, "a:1").expect("at once").expect("alive")).collect();
-        assert!(now(other.as_mut()).is_some_and(|trial| trial.is_ok()));
+    fn releases_waiters_when_probe_succeeds() {
+        let breakers = CircuitBreakers::default();
+        let mut first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let mut other = Box::pin(breakers.begin_attempt("a:1"));
+        assert!(poll_once(other.as_mut()).is_none());
+        first.record_success();
+        let held: Vec<_> = (0..50).map(|_| try_begin(&breakers, "a:1").expect("at once").expect("alive")).collect();
+        assert!(poll_once(other.as_mut()).is_some_and(|attempt| attempt.is_ok()));
         assert_eq!(held.len(), 50);
     }
 
     #[test]
-    fn a_dial_that_is_given_up_says_nothing_and_the_next_one_has_its_turn() {
-        let destinations = Destinations::default();
-        let first = at_once(&destinations, "a:1").expect("nobody else dials").expect("nothing is known");
-        let mut other = Box::pin(destinations.trial("a:1"));
-        assert!(now(other.as_mut()).is_none());
+    fn passes_abandoned_probe_to_next_waiter() {
+        let breakers = CircuitBreakers::default();
+        let first = try_begin(&breakers, "a:1").expect("nobody else dials").expect("nothing is known");
+        let mut other = Box::pin(breakers.begin_attempt("a:1"));
+        assert!(poll_once(other.as_mut()).is_none());
         drop(first);
-        assert!(now(other.as_mut()).is_some_and(|trial| trial.is_ok_and(|trial| trial.turn.is_some())));
+        assert!(poll_once(other.as_mut()).is_some_and(|attempt| attempt.is_ok_and(|attempt| attempt.probe_permit.is_some())));
     }
 
     #[test]
-    fn a_destination_has_as_many_places_as_the_cap_and_gets_them_back() {
-        let destinations = Destinations::default();
-        let trial = |key| at_once(&destinations, key).expect("nobody else dials").expect("nothing is known");
-        let held: Vec<_> = (0..3).map(|_| place(&trial("a:1"), 3).expect("within the cap")).collect();
-        let waits = trial("a:1");
-        let mut waiting = Box::pin(waits.place(3));
-        assert!(now(waiting.as_mut()).is_none());
-        assert!(place(&trial("b:1"), 3).is_some(), "another destination");
+    fn limits_connections_per_destination() {
+        let breakers = CircuitBreakers::default();
+        let begin = |key| try_begin(&breakers, key).expect("nobody else dials").expect("nothing is known");
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).expect("within the cap")).collect();
+        let blocked = begin("a:1");
+        let mut acquire = Box::pin(blocked.acquire_permit(3));
+        assert!(poll_once(acquire.as_mut()).is_none());
+        assert!(try_acquire(&begin("b:1"), 3).is_some(), "another destination");
         drop(held);
-        assert!(now(waiting.as_mut()).is_some());
+        assert!(poll_once(acquire.as_mut()).is_some());
     }
 
     /// Touches this many destinations that answer, one after the other.
-    fn touch(destinations: &Destinations, names: std::ops::Range<usize>) {
+    fn touch(breakers: &CircuitBreakers, names: std::ops::Range<usize>) {
         for n in names {
-            let mut trial = at_once(destinations, &format!("h:{n}")).expect("nobody else dials").expect("not dead");
-            trial.answered();
+            let mut attempt = try_begin(breakers, &format!("h:{n}")).expect("nobody else dials").expect("not dead");
+            attempt.record_success();
         }
     }
 
     #[test]
-    fn what_is_remembered_has_a_bound_and_a_full_memory_refuses_nobody() {
-        let destinations = Destinations::default();
-        let held: Vec<_> = (0..4 * IDLE_MOST).map(|n| at_once(&destinations, &format!("held:{n}"))).collect();
-        assert!(held.iter().all(|trial| matches!(trial, Some(Ok(_)))));
-        assert_eq!(lock(&destinations.known).by_key.len(), 4 * IDLE_MOST, "all in use");
+    fn bounds_idle_entries_without_denying() {
+        let breakers = CircuitBreakers::default();
+        let held: Vec<_> = (0..4 * MAX_IDLE_ENTRIES).map(|n| try_begin(&breakers, &format!("held:{n}"))).collect();
+        assert!(held.iter().all(|attempt| matches!(attempt, Some(Ok(_)))));
+        assert_eq!(lock(&breakers.map).by_key.len(), 4 * MAX_IDLE_ENTRIES, "all in use");
         drop(held);
-        touch(&destinations, 0..20 * IDLE_MOST);
-        let known = lock(&destinations.known).by_key.len();
-        assert!(known <= IDLE_MOST, "{known}");
+        touch(&breakers, 0..20 * MAX_IDLE_ENTRIES);
+        let len = lock(&breakers.map).by_key.len();
+        assert!(len <= MAX_IDLE_ENTRIES, "{len}");
     }
 
     #[test]
-    fn however_many_destinations_are_touched_what_is_in_use_keeps_its_count_and_a_new_one_has_its_own() {
-        let destinations = Destinations::default();
-        let trial = |key| at_once(&destinations, key).expect("nobody else dials").expect("not dead");
-        let held: Vec<_> = (0..3).map(|_| place(&trial("a:1"), 3).expect("within the cap")).collect();
-        touch(&destinations, 0..10 * IDLE_MOST);
-        assert!(place(&trial("a:1"), 3).is_none(), "as many as before");
-        let first = trial("new:1");
-        assert!(at_once(&destinations, "new:1").is_none(), "one dial at a time finds out");
+    fn keeps_active_entries_when_pruning() {
+        let breakers = CircuitBreakers::default();
+        let begin = |key| try_begin(&breakers, key).expect("nobody else dials").expect("not dead");
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).expect("within the cap")).collect();
+        touch(&breakers, 0..10 * MAX_IDLE_ENTRIES);
+        assert!(try_acquire(&begin("a:1"), 3).is_none(), "as many as before");
+        let first = begin("new:1");
+        assert!(try_begin(&breakers, "new:1").is_none(), "one dial at a time finds out");
         drop((first, held));
         // A destination that has just failed is remembered, those touched long before are not.
         let since = Instant::now();
-        trial("dead:1").failed(GONE);
-        touch(&destinations, 0..IDLE_MOST / 4);
-        assert!(is_dead(&destinations, "dead:1", since));
+        begin("dead:1").record_failure(REFUSED);
+        touch(&breakers, 0..MAX_IDLE_ENTRIES / 4);
+        assert!(is_unhealthy(&breakers, "dead:1", since));
     }
 }

@@ -5,44 +5,44 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use nova_daemon::bucket::Bucket;
+use nova_daemon::bucket::TokenBucket;
 
 /// Most pings of one endpoint that wait for an answer at a time. Each has a descriptor of its own.
-pub const ECHOES_MAX: usize = 64;
+pub const MAX_OUTSTANDING_PINGS: usize = 64;
 /// Rules whose rate is remembered. Old bundles leave theirs; when the map is full, all start with a full second.
-const RULES_MAX: usize = 1024;
+const MAX_TRACKED_RULES: usize = 1024;
 
 /// One endpoint's pings, shared by all threads. The lock is taken once per ping, and never held over an await.
 #[derive(Debug, Default)]
-pub(crate) struct Echoes {
-    open: AtomicUsize,
-    rules: Mutex<HashMap<Box<str>, Bucket>>,
+pub(crate) struct PingLimiter {
+    outstanding: AtomicUsize,
+    rules: Mutex<HashMap<Box<str>, TokenBucket>>,
 }
 
-impl Echoes {
+impl PingLimiter {
     /// A place for a ping that `rule` allows `rate` times a second. None: there are too many, or they come too fast.
-    pub(crate) fn take(self: &Arc<Self>, rule: &str, rate: u64) -> Option<EchoPlace> {
-        let one_more = |open: usize| (open < ECHOES_MAX).then_some(open + 1);
-        self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+    pub(crate) fn try_acquire(self: &Arc<Self>, rule: &str, rate: u64) -> Option<PingPermit> {
+        let increment = |outstanding: usize| (outstanding < MAX_OUTSTANDING_PINGS).then_some(outstanding + 1);
+        self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
         // Given back when dropped, so also when the rule's rate refuses the ping.
-        let place = EchoPlace { echoes: Arc::clone(self) };
+        let permit = PingPermit { limiter: Arc::clone(self) };
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
-        if rules.len() >= RULES_MAX && !rules.contains_key(rule) {
+        if rules.len() >= MAX_TRACKED_RULES && !rules.contains_key(rule) {
             rules.clear();
         }
         let bucket = rules.entry(rule.into()).or_default();
-        bucket.take_within(1, rate, Duration::ZERO).map(|_| place)
+        bucket.acquire_within(1, rate, Duration::ZERO).map(|_| permit)
     }
 }
 
 /// A ping's place; given back when dropped.
-pub struct EchoPlace {
-    echoes: Arc<Echoes>,
+pub struct PingPermit {
+    limiter: Arc<PingLimiter>,
 }
 
-impl Drop for EchoPlace {
+impl Drop for PingPermit {
     fn drop(&mut self) {
-        self.echoes.open.fetch_sub(1, Ordering::Relaxed);
+        self.limiter.outstanding.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -53,32 +53,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rules_second_is_its_own_and_a_refused_ping_keeps_no_place() {
-        let (echoes, began) = (Arc::<Echoes>::default(), Instant::now());
+    fn limits_rate_per_rule() {
+        let (limiter, start) = (Arc::<PingLimiter>::default(), Instant::now());
         for _ in 0..5 {
-            assert!(echoes.take("slow", 5).is_some());
+            assert!(limiter.try_acquire("slow", 5).is_some());
         }
         // There is room for one more after a fifth of a second.
-        assert!(echoes.take("slow", 5).is_none() || began.elapsed() >= Duration::from_millis(200));
-        assert!(echoes.take("other", 5).is_some());
-        assert_eq!(echoes.open.load(Ordering::Relaxed), 0);
+        assert!(limiter.try_acquire("slow", 5).is_none() || start.elapsed() >= Duration::from_millis(200));
+        assert!(limiter.try_acquire("other", 5).is_some());
+        assert_eq!(limiter.outstanding.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn pings_on_their_way_are_bounded_whatever_rules_allow() {
-        let echoes = Arc::<Echoes>::default();
-        let places: Vec<_> = std::iter::from_fn(|| echoes.take("fast", 1000)).collect();
-        assert_eq!(places.len(), ECHOES_MAX);
-        drop(places);
-        assert!(echoes.take("fast", 1000).is_some());
+    fn caps_outstanding_pings() {
+        let limiter = Arc::<PingLimiter>::default();
+        let permits: Vec<_> = std::iter::from_fn(|| limiter.try_acquire("fast", 1000)).collect();
+        assert_eq!(permits.len(), MAX_OUTSTANDING_PINGS);
+        drop(permits);
+        assert!(limiter.try_acquire("fast", 1000).is_some());
     }
 
     #[test]
-    fn rules_that_come_and_go_take_no_memory_for_ever() {
-        let echoes = Arc::<Echoes>::default();
-        for rule in 0..3 * RULES_MAX {
-            assert!(echoes.take(&rule.to_string(), 1).is_some());
+    fn bounds_tracked_rules() {
+        let limiter = Arc::<PingLimiter>::default();
+        for rule in 0..3 * MAX_TRACKED_RULES {
+            assert!(limiter.try_acquire(&rule.to_string(), 1).is_some());
         }
-        assert!(echoes.rules.lock().expect("no panic").len() <= RULES_MAX);
+        assert!(limiter.rules.lock().expect("no panic").len() <= MAX_TRACKED_RULES);
     }
 }

@@ -15,152 +15,152 @@ use tokio::sync::oneshot;
 use super::fair_queue::Source;
 
 /// A connection is not closed for another one of its own source before this age: a burst waits for itself.
-const GRACE: Duration = Duration::from_secs(1);
+const MIN_AGE_FOR_SELF_EVICTION: Duration = Duration::from_secs(1);
 
 /// States of a connection: no request is on its way, one is, or one is and the connection was put aside for it.
 const IDLE: u8 = 0;
 const BUSY: u8 = 1;
-const ASIDE: u8 = 2;
+const PARKED: u8 = 2;
 
 /// The connections of one endpoint that can be asked to end.
 #[derive(Default)]
-pub(crate) struct Evictable {
-    now: Mutex<Now>,
+pub(crate) struct EvictionSet {
+    inner: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Now {
-    by_source: HashMap<Source, BTreeMap<u64, Caller>>,
-    aside: HashMap<u64, Caller>,
+struct State {
+    by_source: HashMap<Source, BTreeMap<u64, Candidate>>,
+    parked: HashMap<u64, Candidate>,
     /// How many have entered so far: the number of the newest one.
-    all: u64,
+    last_id: u64,
 }
 
-struct Caller {
-    since: Instant,
-    asked: oneshot::Sender<()>,
+struct Candidate {
+    registered_at: Instant,
+    evict_tx: oneshot::Sender<()>,
     state: Arc<AtomicU8>,
 }
 
 /// Knows whether something goes on over a connection. Meanwhile that is not asked to end.
 #[derive(Clone)]
-pub struct Activity {
-    callers: Arc<Evictable>,
+pub struct ActivityHandle {
+    eviction_set: Arc<EvictionSet>,
     source: Source,
-    number: u64,
+    id: u64,
     state: Arc<AtomicU8>,
 }
 
 /// A connection that can be asked to end, until this is dropped.
-pub struct Eviction {
-    activity: Activity,
-    asked: Option<oneshot::Receiver<()>>,
+pub struct EvictionHandle {
+    activity: ActivityHandle,
+    evict_rx: Option<oneshot::Receiver<()>>,
 }
 
-impl Evictable {
-    pub(crate) fn enter(self: &Arc<Self>, source: Source) -> Eviction {
-        let (ask, asked) = oneshot::channel();
+impl EvictionSet {
+    pub(crate) fn register(self: &Arc<Self>, source: Source) -> EvictionHandle {
+        let (tx, rx) = oneshot::channel();
         let state = Arc::<AtomicU8>::default();
-        let caller = Caller { since: Instant::now(), asked: ask, state: Arc::clone(&state) };
-        let mut now = self.lock();
-        now.all += 1;
-        let number = now.all;
-        now.by_source.entry(source).or_default().insert(number, caller);
-        drop(now);
-        Eviction { activity: Activity { callers: Arc::clone(self), source, number, state }, asked: Some(asked) }
+        let candidate = Candidate { registered_at: Instant::now(), evict_tx: tx, state: Arc::clone(&state) };
+        let mut inner = self.lock();
+        inner.last_id += 1;
+        let id = inner.last_id;
+        inner.by_source.entry(source).or_default().insert(id, candidate);
+        drop(inner);
+        EvictionHandle { activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state }, evict_rx: Some(rx) }
     }
 
     /// Asks one connection to end, if there is any, so that a caller at `source` can have its place.
     pub(crate) fn evict_for(&self, source: Source) {
-        let mut now = self.lock();
-        now.put_busy_aside();
-        let oldest = |own: &BTreeMap<u64, Caller>| std::cmp::Reverse(own.keys().next().copied());
-        let most = now.by_source.iter_mut().max_by_key(|(_, own)| (own.len(), oldest(own)));
-        let Some((holder, own)) = most else { return };
-        let Some(first) = own.first_entry() else { return };
-        if *holder != source || first.get().since.elapsed() >= GRACE {
+        let mut inner = self.lock();
+        inner.park_busy();
+        let oldest = |candidates: &BTreeMap<u64, Candidate>| std::cmp::Reverse(candidates.keys().next().copied());
+        let largest = inner.by_source.iter_mut().max_by_key(|(_, candidates)| (candidates.len(), oldest(candidates)));
+        let Some((holder, candidates)) = largest else { return };
+        let Some(first) = candidates.first_entry() else { return };
+        if *holder != source || first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION {
             // The connection may have ended by itself meanwhile.
-            let _ = first.remove().asked.send(());
+            let _ = first.remove().evict_tx.send(());
         }
     }
 
     /// Asks one connection of `source` to end, if there is any, so that the same source can have another one.
     pub(crate) fn evict_own(&self, source: Source) {
-        let mut now = self.lock();
-        now.put_busy_aside();
-        if let Some(own) = now.by_source.get_mut(&source)
-            && let Some(first) = own.first_entry()
-            && first.get().since.elapsed() >= GRACE
+        let mut inner = self.lock();
+        inner.park_busy();
+        if let Some(candidates) = inner.by_source.get_mut(&source)
+            && let Some(first) = candidates.first_entry()
+            && first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION
         {
             // As above.
-            let _ = first.remove().asked.send(());
+            let _ = first.remove().evict_tx.send(());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Now> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing in a critical section can panic half-way.
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Now {
+impl State {
     /// Takes out the busy ones that would be the next of their source, and sources that have no others.
-    fn put_busy_aside(&mut self) {
-        self.by_source.retain(|_, own| {
-            while let Some(first) = own.first_entry()
-                && first.get().state.compare_exchange(BUSY, ASIDE, Relaxed, Relaxed).is_ok()
+    fn park_busy(&mut self) {
+        self.by_source.retain(|_, candidates| {
+            while let Some(first) = candidates.first_entry()
+                && first.get().state.compare_exchange(BUSY, PARKED, Relaxed, Relaxed).is_ok()
             {
-                let (number, caller) = first.remove_entry();
-                self.aside.insert(number, caller);
+                let (id, candidate) = first.remove_entry();
+                self.parked.insert(id, candidate);
             }
-            !own.is_empty()
+            !candidates.is_empty()
         });
     }
 }
 
-impl Activity {
+impl ActivityHandle {
     /// Says whether something goes on. To be called by the task of the connection alone.
-    pub fn set(&self, is_busy: bool) {
+    pub fn set_busy(&self, is_busy: bool) {
         let state = if is_busy { BUSY } else { IDLE };
-        let is_same = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
-        if !is_same && self.state.swap(state, Relaxed) == ASIDE {
-            let mut now = self.callers.lock();
-            if let Some(caller) = now.aside.remove(&self.number) {
-                now.by_source.entry(self.source).or_default().insert(self.number, caller);
+        let unchanged = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
+        if !unchanged && self.state.swap(state, Relaxed) == PARKED {
+            let mut inner = self.eviction_set.lock();
+            if let Some(candidate) = inner.parked.remove(&self.id) {
+                inner.by_source.entry(self.source).or_default().insert(self.id, candidate);
             }
         }
     }
 }
 
-impl Eviction {
+impl EvictionHandle {
     /// Where to say whether something goes on over the connection.
     #[must_use]
-    pub fn activity(&self) -> Activity {
+    pub fn activity(&self) -> ActivityHandle {
         self.activity.clone()
     }
 
     /// Resolves once, when the caller's place is needed for somebody else. Cancel-safe.
-    pub async fn asked(&mut self) {
-        let told = match &mut self.asked {
-            Some(asked) => asked.await.is_ok(),
+    pub async fn evicted(&mut self) {
+        let signaled = match &mut self.evict_rx {
+            Some(rx) => rx.await.is_ok(),
             None => false,
         };
-        self.asked = None;
-        if !told {
+        self.evict_rx = None;
+        if !signaled {
             std::future::pending().await
         }
     }
 }
 
-impl Drop for Eviction {
+impl Drop for EvictionHandle {
     fn drop(&mut self) {
-        let Activity { callers, source, number, .. } = &self.activity;
-        let mut now = callers.lock();
-        now.aside.remove(number);
-        if let Some(own) = now.by_source.get_mut(source) {
-            own.remove(number);
-            if own.is_empty() {
-                now.by_source.remove(source);
+        let ActivityHandle { eviction_set, source, id, .. } = &self.activity;
+        let mut inner = eviction_set.lock();
+        inner.parked.remove(id);
+        if let Some(candidates) = inner.by_source.get_mut(source) {
+            candidates.remove(id);
+            if candidates.is_empty() {
+                inner.by_source.remove(source);
             }
         }
     }
@@ -174,70 +174,70 @@ mod tests {
 
     use super::*;
 
-    fn of(last: u8) -> Source {
-        IpAddr::from([192, 0, 2, last]).into()
+    fn source(last_octet: u8) -> Source {
+        IpAddr::from([192, 0, 2, last_octet]).into()
     }
 
     #[test]
-    fn whoever_holds_most_loses_the_one_that_came_first() {
-        let callers = Arc::<Evictable>::default();
-        let mut all = [1, 2, 2, 2, 3].map(|last| callers.enter(of(last)));
-        let mut gone = |count: usize| {
-            (0..count).for_each(|_| callers.evict_for(of(9)));
-            let asked = |(at, one): (usize, &mut Eviction)| one.asked().now_or_never().map(|()| at);
-            all.iter_mut().enumerate().filter_map(asked).collect::<Vec<_>>()
+    fn evicts_oldest_of_largest_source() {
+        let eviction_set = Arc::<EvictionSet>::default();
+        let mut handles = [1, 2, 2, 2, 3].map(|last_octet| eviction_set.register(source(last_octet)));
+        let mut evict = |count: usize| {
+            (0..count).for_each(|_| eviction_set.evict_for(source(9)));
+            let evicted = |(index, entry): (usize, &mut EvictionHandle)| entry.evicted().now_or_never().map(|()| index);
+            handles.iter_mut().enumerate().filter_map(evicted).collect::<Vec<_>>()
         };
-        assert_eq!(gone(2), [1, 2]);
-        assert_eq!(gone(1), [0], "all hold one, so it is the oldest");
-        assert_eq!(gone(5), [3, 4]);
-        assert!(gone(1).is_empty(), "told once");
-        drop(all);
-        assert!(callers.lock().by_source.is_empty());
+        assert_eq!(evict(2), [1, 2]);
+        assert_eq!(evict(1), [0], "all hold one, so it is the oldest");
+        assert_eq!(evict(5), [3, 4]);
+        assert!(evict(1).is_empty(), "told once");
+        drop(handles);
+        assert!(eviction_set.lock().by_source.is_empty());
     }
 
     #[test]
-    fn busy_ones_are_asked_when_they_are_idle_and_no_sooner() {
-        let callers = Arc::<Evictable>::default();
-        let mut all = [1, 1, 1, 2].map(|last| callers.enter(of(last)));
-        all[..3].iter().for_each(|busy| busy.activity().set(true));
-        let gone = |all: &mut [Eviction]| {
-            callers.evict_for(of(9));
-            all.iter_mut().position(|one| one.asked().now_or_never().is_some())
+    fn skips_busy_connections() {
+        let eviction_set = Arc::<EvictionSet>::default();
+        let mut handles = [1, 1, 1, 2].map(|last_octet| eviction_set.register(source(last_octet)));
+        handles[..3].iter().for_each(|busy| busy.activity().set_busy(true));
+        let evict = |handles: &mut [EvictionHandle]| {
+            eviction_set.evict_for(source(9));
+            handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
-        assert_eq!(gone(&mut all), Some(3), "although its source holds fewest");
-        assert_eq!(gone(&mut all), None);
-        assert!(callers.lock().by_source.is_empty(), "nobody looks at them again while they are busy");
-        all[1].activity().set(false);
-        assert_eq!(gone(&mut all), Some(1));
-        drop(all);
-        let now = callers.lock();
-        assert!(now.by_source.is_empty() && now.aside.is_empty());
+        assert_eq!(evict(&mut handles), Some(3), "although its source holds fewest");
+        assert_eq!(evict(&mut handles), None);
+        assert!(eviction_set.lock().by_source.is_empty(), "nobody looks at them again while they are busy");
+        handles[1].activity().set_busy(false);
+        assert_eq!(evict(&mut handles), Some(1));
+        drop(handles);
+        let inner = eviction_set.lock();
+        assert!(inner.by_source.is_empty() && inner.parked.is_empty());
     }
 
     #[test]
-    fn a_burst_takes_nothing_from_itself() {
-        let (callers, began) = (Arc::<Evictable>::default(), Instant::now());
-        let mut first = callers.enter(of(1));
-        callers.evict_for(of(1));
-        let was_asked = first.asked().now_or_never().is_some();
-        assert!(!was_asked || began.elapsed() >= GRACE);
-        callers.evict_for(of(2));
-        assert!(was_asked || first.asked().now_or_never().is_some());
+    fn spares_young_connections_of_same_source() {
+        let (eviction_set, start) = (Arc::<EvictionSet>::default(), Instant::now());
+        let mut first = eviction_set.register(source(1));
+        eviction_set.evict_for(source(1));
+        let was_evicted = first.evicted().now_or_never().is_some();
+        assert!(!was_evicted || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION);
+        eviction_set.evict_for(source(2));
+        assert!(was_evicted || first.evicted().now_or_never().is_some());
     }
 
     #[test]
-    fn who_needs_room_that_it_has_used_up_itself_takes_it_from_nobody_else() {
-        let (callers, began) = (Arc::<Evictable>::default(), Instant::now());
-        let mut all = [2, 2, 1].map(|last| callers.enter(of(last)));
-        let mut gone = || {
-            callers.evict_own(of(1));
-            all.iter_mut().position(|one| one.asked().now_or_never().is_some())
+    fn evict_own_spares_other_sources() {
+        let (eviction_set, start) = (Arc::<EvictionSet>::default(), Instant::now());
+        let mut handles = [2, 2, 1].map(|last_octet| eviction_set.register(source(last_octet)));
+        let mut evict = || {
+            eviction_set.evict_own(source(1));
+            handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
-        let early = gone();
-        assert!(early.is_none() || began.elapsed() >= GRACE, "a burst waits for itself");
-        let long_ago = Instant::now().checked_sub(GRACE).expect("the machine runs for longer");
-        callers.lock().by_source.values_mut().flat_map(BTreeMap::values_mut).for_each(|one| one.since = long_ago);
-        assert_eq!(early.or_else(&mut gone), Some(2));
-        assert_eq!(gone(), None);
+        let early = evict();
+        assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst waits for itself");
+        let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).expect("the machine runs for longer");
+        eviction_set.lock().by_source.values_mut().flat_map(BTreeMap::values_mut).for_each(|entry| entry.registered_at = long_ago);
+        assert_eq!(early.or_else(&mut evict), Some(2));
+        assert_eq!(evict(), None);
     }
 }

@@ -28,77 +28,77 @@ impl From<IpAddr> for Source {
 }
 
 /// The queue. Waiters that have given up are passed over.
-pub(crate) struct Line<T> {
+pub(crate) struct FairQueue<T> {
     /// Sources that wait, in the order of their turns.
-    turns: VecDeque<Source>,
-    waiting: HashMap<Source, VecDeque<oneshot::Sender<T>>>,
+    rotation: VecDeque<Source>,
+    waiters: HashMap<Source, VecDeque<oneshot::Sender<T>>>,
 }
 
-impl<T> Default for Line<T> {
+impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { turns: VecDeque::new(), waiting: HashMap::new() }
+        Self { rotation: VecDeque::new(), waiters: HashMap::new() }
     }
 }
 
-impl<T> Line<T> {
+impl<T> FairQueue<T> {
     /// Adds a waiter of `source`. The receiver gives the thing when it is the waiter's turn.
-    pub(crate) fn join(&mut self, source: Source) -> oneshot::Receiver<T> {
-        let (give, take) = oneshot::channel();
-        let own = self.waiting.entry(source).or_insert_with(|| {
-            self.turns.push_back(source);
+    pub(crate) fn enqueue(&mut self, source: Source) -> oneshot::Receiver<T> {
+        let (tx, rx) = oneshot::channel();
+        let queue = self.waiters.entry(source).or_insert_with(|| {
+            self.rotation.push_back(source);
             VecDeque::new()
         });
         // Removes waiters that have given up, so that a source that comes and goes without end does not fill memory.
-        while own.front().is_some_and(oneshot::Sender::is_closed) {
-            own.pop_front();
+        while queue.front().is_some_and(oneshot::Sender::is_closed) {
+            queue.pop_front();
         }
-        own.push_back(give);
-        take
+        queue.push_back(tx);
+        rx
     }
 
     /// Gives `thing` to the next waiter.
     ///
     /// # Errors
     /// The thing, when nobody waits.
-    pub(crate) fn give(&mut self, mut thing: T) -> Result<(), T> {
-        while let Some((_, next)) = self.next(|_| true) {
-            match next.send(thing) {
+    pub(crate) fn grant(&mut self, mut permit: T) -> Result<(), T> {
+        while let Some((_, waiter)) = self.pop_next(|_| true) {
+            match waiter.send(permit) {
                 Ok(()) => return Ok(()),
-                Err(back) => thing = back,
+                Err(returned) => permit = returned,
             }
         }
-        Err(thing)
+        Err(permit)
     }
 
     /// Removes and returns the next waiter of those sources that `may` have the thing.
-    pub(super) fn next(&mut self, may: impl Fn(Source) -> bool) -> Option<(Source, oneshot::Sender<T>)> {
-        for _ in 0..self.turns.len() {
-            let source = self.turns.pop_front()?;
-            if !may(source) {
-                self.turns.push_back(source);
+    pub(super) fn pop_next(&mut self, is_eligible: impl Fn(Source) -> bool) -> Option<(Source, oneshot::Sender<T>)> {
+        for _ in 0..self.rotation.len() {
+            let source = self.rotation.pop_front()?;
+            if !is_eligible(source) {
+                self.rotation.push_back(source);
                 continue;
             }
-            let mut own = self.waiting.remove(&source).unwrap_or_default();
-            let next = std::iter::from_fn(|| own.pop_front()).find(|next| !next.is_closed());
-            if !own.is_empty() {
-                self.waiting.insert(source, own);
-                self.turns.push_back(source);
+            let mut queue = self.waiters.remove(&source).unwrap_or_default();
+            let waiter = std::iter::from_fn(|| queue.pop_front()).find(|waiter| !waiter.is_closed());
+            if !queue.is_empty() {
+                self.waiters.insert(source, queue);
+                self.rotation.push_back(source);
             }
-            if let Some(next) = next {
-                return Some((source, next));
+            if let Some(waiter) = waiter {
+                return Some((source, waiter));
             }
         }
         None
     }
 
     /// Whether `source` has a waiter.
-    pub(crate) fn has(&self, source: Source) -> bool {
-        self.waiting.get(&source).into_iter().flatten().any(|waiting| !waiting.is_closed())
+    pub(crate) fn contains(&self, source: Source) -> bool {
+        self.waiters.get(&source).into_iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
     /// Whether nobody waits.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.values().flatten().all(oneshot::Sender::is_closed)
+        self.waiters.values().flatten().all(oneshot::Sender::is_closed)
     }
 }
 
@@ -106,50 +106,50 @@ impl<T> Line<T> {
 mod tests {
     use super::*;
 
-    fn of(address: &str) -> Source {
+    fn source(address: &str) -> Source {
         address.parse::<IpAddr>().expect("an address").into()
     }
 
     /// Which waiters have got the thing.
-    fn served(waiting: &mut [oneshot::Receiver<u8>]) -> Vec<usize> {
-        let mut all = Vec::new();
-        for (at, one) in waiting.iter_mut().enumerate() {
-            if one.try_recv().is_ok() {
-                all.push(at);
+    fn served(waiters: &mut [oneshot::Receiver<u8>]) -> Vec<usize> {
+        let mut indices = Vec::new();
+        for (index, waiter) in waiters.iter_mut().enumerate() {
+            if waiter.try_recv().is_ok() {
+                indices.push(index);
             }
         }
-        all
+        indices
     }
 
     #[test]
-    fn one_source_that_waits_a_thousand_times_holds_up_nobody_elses_single_call() {
-        let mut line = Line::default();
-        let mut many: Vec<_> = (0..1000).map(|_| line.join(of("192.0.2.1"))).collect();
-        let mut single = [line.join(of("192.0.2.2"))];
-        assert!(line.give(0).is_ok() && line.give(0).is_ok());
+    fn serves_sources_round_robin() {
+        let mut queue = FairQueue::default();
+        let mut many: Vec<_> = (0..1000).map(|_| queue.enqueue(source("192.0.2.1"))).collect();
+        let mut single = [queue.enqueue(source("192.0.2.2"))];
+        assert!(queue.grant(0).is_ok() && queue.grant(0).is_ok());
         assert_eq!((served(&mut many), served(&mut single)), (vec![0], vec![0]));
-        assert!(line.give(0).is_ok());
+        assert!(queue.grant(0).is_ok());
         assert_eq!(served(&mut many), [1], "in the order in which they came");
     }
 
     #[test]
-    fn hosts_of_one_ipv6_network_take_one_turn_and_a_mapped_address_is_the_same_host() {
-        assert_eq!(of("2001:db8:0:1::1"), of("2001:db8:0:1:ffff::2"));
-        assert_ne!(of("2001:db8:0:1::1"), of("2001:db8:0:2::1"));
-        assert_eq!(of("::ffff:192.0.2.1"), of("192.0.2.1"));
+    fn groups_ipv6_prefixes_and_mapped_ipv4() {
+        assert_eq!(source("2001:db8:0:1::1"), source("2001:db8:0:1:ffff::2"));
+        assert_ne!(source("2001:db8:0:1::1"), source("2001:db8:0:2::1"));
+        assert_eq!(source("::ffff:192.0.2.1"), source("192.0.2.1"));
     }
 
     #[test]
-    fn who_has_given_up_is_passed_over_and_leaves_nothing_behind() {
-        let mut line = Line::default();
+    fn skips_and_prunes_cancelled_waiters() {
+        let mut queue = FairQueue::default();
         for _ in 0..1000 {
-            drop(line.join(of("192.0.2.1")));
+            drop(queue.enqueue(source("192.0.2.1")));
         }
-        assert!(line.is_empty() && line.waiting.values().all(|own| own.len() == 1));
-        let mut stays = [line.join(of("192.0.2.1"))];
-        assert!(!line.is_empty() && line.give(0).is_ok());
-        assert_eq!(served(&mut stays), [0]);
-        assert_eq!(line.give(7), Err(7));
-        assert!(line.waiting.is_empty() && line.turns.is_empty());
+        assert!(queue.is_empty() && queue.waiters.values().all(|waiters| waiters.len() == 1));
+        let mut live = [queue.enqueue(source("192.0.2.1"))];
+        assert!(!queue.is_empty() && queue.grant(0).is_ok());
+        assert_eq!(served(&mut live), [0]);
+        assert_eq!(queue.grant(7), Err(7));
+        assert!(queue.waiters.is_empty() && queue.rotation.is_empty());
     }
 }

@@ -12,7 +12,7 @@ pub enum Flow {
 impl Flow {
     /// The opposite direction.
     #[must_use]
-    pub fn back(self) -> Self {
+    pub fn reverse(self) -> Self {
         match self {
             Self::ToGuest => Self::FromGuest,
             Self::FromGuest => Self::ToGuest,

@@ -2,54 +2,54 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::fair_queue::{Line, Source};
+use super::fair_queue::{FairQueue, Source};
 
 /// The places of one endpoint. The lock is the endpoint's own and taken twice per handshake.
 #[derive(Default)]
-pub(crate) struct Handshakes {
-    now: Mutex<Now>,
+pub(crate) struct HandshakeLimiter {
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Now {
-    taken: usize,
-    line: Line<HandshakePlace>,
+struct State {
+    in_use: usize,
+    queue: FairQueue<HandshakePermit>,
 }
 
 /// The place of one handshake. When it is dropped, the next waiter has it.
-pub struct HandshakePlace(Option<Arc<Handshakes>>);
+pub struct HandshakePermit(Option<Arc<HandshakeLimiter>>);
 
-impl Handshakes {
+impl HandshakeLimiter {
     /// Waits for one of `most` places. The caller sets a deadline.
-    pub(crate) async fn place(self: &Arc<Self>, source: Source, most: usize) -> HandshakePlace {
-        let given = {
-            let mut now = self.lock();
-            if now.taken < most {
-                now.taken += 1;
-                return HandshakePlace(Some(Arc::clone(self)));
+    pub(crate) async fn acquire(self: &Arc<Self>, source: Source, max: usize) -> HandshakePermit {
+        let granted = {
+            let mut state = self.lock();
+            if state.in_use < max {
+                state.in_use += 1;
+                return HandshakePermit(Some(Arc::clone(self)));
             }
-            now.line.join(source)
+            state.queue.enqueue(source)
         };
-        match given.await {
-            Ok(place) => place,
+        match granted.await {
+            Ok(permit) => permit,
             // Never happens: the line drops only waiters that have given up.
             Err(_) => std::future::pending().await,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Now> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing in a critical section can panic half-way.
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for HandshakePlace {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let Some(handshakes) = self.0.take() else { return };
-        let mut now = handshakes.lock();
-        if let Err(mut unused) = now.line.give(Self(Some(Arc::clone(&handshakes)))) {
+        let Some(limiter) = self.0.take() else { return };
+        let mut state = limiter.lock();
+        if let Err(mut unused) = state.queue.grant(Self(Some(Arc::clone(&limiter)))) {
             unused.0 = None;
-            now.taken -= 1;
+            state.in_use -= 1;
         }
     }
 }
@@ -62,37 +62,37 @@ mod tests {
 
     use super::*;
 
-    fn of(last: u8) -> Source {
-        IpAddr::from([192, 0, 2, last]).into()
+    fn source(last_octet: u8) -> Source {
+        IpAddr::from([192, 0, 2, last_octet]).into()
     }
 
     #[test]
-    fn one_more_than_the_places_waits_and_another_source_is_next() {
-        let handshakes = Arc::<Handshakes>::default();
+    fn queues_fairly_at_limit() {
+        let limiter = Arc::<HandshakeLimiter>::default();
         let mut held: Vec<_> =
-            (0..64).map(|_| handshakes.place(of(1), 64).now_or_never().expect("all for one who is alone")).collect();
-        let mut more: Vec<_> = (0..3).map(|_| Box::pin(handshakes.place(of(1), 64))).collect();
-        assert!(more.iter_mut().all(|place| place.now_or_never().is_none()));
-        let mut other = Box::pin(handshakes.place(of(2), 64));
+            (0..64).map(|_| limiter.acquire(source(1), 64).now_or_never().expect("all for one who is alone")).collect();
+        let mut queued: Vec<_> = (0..3).map(|_| Box::pin(limiter.acquire(source(1), 64))).collect();
+        assert!(queued.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+        let mut other = Box::pin(limiter.acquire(source(2), 64));
         assert!((&mut other).now_or_never().is_none());
         held.truncate(62);
         let second = other.now_or_never();
         assert!(second.is_some(), "a single call of another source has its turn before the thousandth of the first");
-        let first: Vec<_> = more.iter_mut().filter_map(FutureExt::now_or_never).collect();
+        let first: Vec<_> = queued.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(first.len(), 1);
     }
 
     #[test]
-    fn a_place_that_was_given_to_somebody_who_has_just_left_is_not_lost() {
-        let handshakes = Arc::<Handshakes>::default();
-        let place = || handshakes.place(Source::GUEST, 1);
-        let held = place().now_or_never().expect("free");
-        let (mut leaves, mut stays) = (Box::pin(place()), Box::pin(place()));
-        assert!((&mut leaves).now_or_never().is_none() && (&mut stays).now_or_never().is_none());
+    fn recovers_permit_from_cancelled_waiter() {
+        let limiter = Arc::<HandshakeLimiter>::default();
+        let acquire = || limiter.acquire(Source::GUEST, 1);
+        let held = acquire().now_or_never().expect("free");
+        let (mut cancelled, mut waiter) = (Box::pin(acquire()), Box::pin(acquire()));
+        assert!((&mut cancelled).now_or_never().is_none() && (&mut waiter).now_or_never().is_none());
         drop(held);
-        drop(leaves);
-        assert!(stays.now_or_never().is_some());
-        assert_eq!(handshakes.lock().taken, 0);
-        assert!(place().now_or_never().is_some());
+        drop(cancelled);
+        assert!(waiter.now_or_never().is_some());
+        assert_eq!(limiter.lock().in_use, 0);
+        assert!(acquire().now_or_never().is_some());
     }
 }

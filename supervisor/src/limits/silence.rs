@@ -4,37 +4,37 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// A relay looks for each instance that it knows every two seconds at the latest.
-const LONG: Duration = Duration::from_secs(30);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time until the first call.
 #[derive(Debug)]
-pub struct Silence {
+pub struct FirstContact {
     since: Instant,
-    is_over: AtomicBool,
+    has_connected: AtomicBool,
 }
 
-impl Default for Silence {
+impl Default for FirstContact {
     fn default() -> Self {
-        Self { since: Instant::now(), is_over: AtomicBool::new(false) }
+        Self { since: Instant::now(), has_connected: AtomicBool::new(false) }
     }
 }
 
-impl Silence {
+impl FirstContact {
     /// The guest has called.
-    pub fn end(&self) {
-        self.is_over.store(true, Ordering::Relaxed);
+    pub fn mark_connected(&self) {
+        self.has_connected.store(true, Ordering::Relaxed);
     }
 
     /// Whether the guest has called.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    pub fn has_connected(&self) -> bool {
+        self.has_connected.load(Ordering::Relaxed)
     }
 
     /// Whether it lasts longer at `now` than a guest needs that knows this instance.
     #[must_use]
-    pub fn is_long(&self, now: Instant) -> bool {
-        !self.is_over() && now.saturating_duration_since(self.since) > LONG
+    pub fn is_overdue(&self, now: Instant) -> bool {
+        !self.has_connected() && now.saturating_duration_since(self.since) > FIRST_CONTACT_TIMEOUT
     }
 }
 
@@ -43,11 +43,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_is_silent_when_it_has_not_called_for_long() {
-        let silence = Silence::default();
-        let later = Instant::now() + LONG + LONG;
-        assert!(!silence.is_long(Instant::now()) && silence.is_long(later));
-        silence.end();
-        assert!(!silence.is_long(later));
+    fn reports_overdue_until_connected() {
+        let contact = FirstContact::default();
+        let later = Instant::now() + FIRST_CONTACT_TIMEOUT + FIRST_CONTACT_TIMEOUT;
+        assert!(!contact.is_overdue(Instant::now()) && contact.is_overdue(later));
+        contact.mark_connected();
+        assert!(!contact.is_overdue(later));
     }
 }

@@ -7,13 +7,13 @@ use nova_daemon::peer;
 use nova_daemon::unix::UnixStream;
 use tokio::net::TcpStream;
 
-use super::ssrf_guard::{AddressGuard, Purpose};
+use super::ssrf_guard::{AddressGuard, DestinationKind};
 
 /// Connects to a host that the configuration names.
 ///
 /// # Errors
 /// Those of the system's resolver and of connect(2). The caller sets the deadline.
-pub async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -24,11 +24,11 @@ pub async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// Those of [`tcp`]; [`io::ErrorKind::PermissionDenied`] when one address is forbidden.
-pub async fn guarded_tcp(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
+pub async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await?.collect();
-    if let Some(bad) = addresses.iter().find(|addr| !guard.allows(addr.ip(), Purpose::Literal)) {
-        let problem = format!("{host} leads to {}, which may not be asked", bad.ip());
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
+    if let Some(forbidden) = addresses.iter().find(|addr| !guard.allows(addr.ip(), DestinationKind::Literal)) {
+        let message = format!("{host} leads to {}, which may not be asked", forbidden.ip());
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     let stream = TcpStream::connect(addresses.as_slice()).await?;
     stream.set_nodelay(true)?;
@@ -39,7 +39,7 @@ pub async fn guarded_tcp(host: &str, port: u16, guard: &AddressGuard) -> io::Res
 ///
 /// # Errors
 /// Those of connect(2); [`io::ErrorKind::PermissionDenied`] when somebody else serves it.
-pub async fn unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
+pub async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
     match uid {
         None => UnixStream::connect(path).await,
         Some(uid) => peer::connect(path, uid, "set [credentials] vault_uid if that is the store's user").await,

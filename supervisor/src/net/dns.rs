@@ -18,13 +18,13 @@ use crate::config::ResolverConfig;
 
 /// When one family has addresses, those of the other are waited for this long at most (RFC 8305, section 3, asks for 50 ms;
 /// a busy server may take longer for a name that it must ask for itself).
-const OTHER_FAMILY: Duration = Duration::from_millis(500);
+const RESOLUTION_DELAY: Duration = Duration::from_millis(500);
 /// An answer without the other family, whose server failed or was late, is used for this long at most: that family may be the one that
 /// works here.
-const HALF_AN_ANSWER: Duration = Duration::from_secs(1);
+const MAX_PARTIAL_TTL: Duration = Duration::from_secs(1);
 /// The next server is asked as well when one has said nothing for this part of a lookup's time. None is remembered as silent: one slow
 /// name of a guest would then send the names of all others to a server that may not know them.
-const HEAD_START: u32 = 10;
+const STAGGER_DIVISOR: u32 = 10;
 
 /// A resolver. Each data-plane thread has its own; what it learns is remembered by the endpoints.
 pub struct Resolver {
@@ -36,7 +36,7 @@ pub struct Resolver {
 
 /// Which address families are asked for: those in which the workload has an address of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Families {
+pub struct AddressFamilies {
     /// A records.
     pub v4: bool,
     /// AAAA records.
@@ -45,7 +45,7 @@ pub struct Families {
 
 /// What a server answered.
 #[derive(Debug, Default)]
-pub struct Answer {
+pub struct ResolvedAddrs {
     /// At least one.
     pub addresses: Vec<IpAddr>,
     /// The name at the end of a chain of aliases (CNAME), if there is one; the server's own words.
@@ -64,7 +64,7 @@ pub enum LookupError {
     /// The server said that it failed, or will not answer.
     ServerFailed,
     /// What it answered is no DNS message, or leads nowhere.
-    BadAnswer,
+    BadResponse,
     /// It did not answer in time.
     TimedOut,
     /// No server is configured, and the name is not in `hosts`.
@@ -79,14 +79,14 @@ impl LookupError {
             Self::NoName => "dns_no_name",
             Self::NoAddress => "dns_no_address",
             Self::ServerFailed => "dns_server_failed",
-            Self::BadAnswer => "dns_bad_answer",
+            Self::BadResponse => "dns_bad_answer",
             Self::TimedOut => "dns_timeout",
             Self::NoServer => "dns_no_server",
         }
     }
 
     /// Whether nothing was said about the name: another server may know it, or the same one later.
-    fn is_of_server(self) -> bool {
+    fn is_server_error(self) -> bool {
         !matches!(self, Self::NoName | Self::NoAddress)
     }
 }
@@ -98,7 +98,7 @@ impl Resolver {
     /// When the DNS client cannot be built.
     pub fn new(config: &ResolverConfig) -> io::Result<Self> {
         let hosts = config.hosts.iter().cloned().collect();
-        let servers = config.servers.iter().map(|server| build(*server, config)).collect::<io::Result<_>>()?;
+        let servers = config.servers.iter().map(|server| build_client(*server, config)).collect::<io::Result<_>>()?;
         Ok(Self { hosts, servers, timeout: config.timeout })
     }
 
@@ -110,7 +110,7 @@ impl Resolver {
 
     /// The addresses that the configuration gives a name. No server is asked about such a name.
     #[must_use]
-    pub fn fixed(&self, name: &str) -> Option<&[IpAddr]> {
+    pub fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.hosts.get(name).map(Vec::as_slice)
     }
 
@@ -118,75 +118,75 @@ impl Resolver {
     ///
     /// # Errors
     /// When neither family has any. If only one family fails, the addresses of the other count.
-    pub async fn ask(&self, name: &str, families: Families) -> Result<Answer, LookupError> {
-        let ask = async |kind: RecordType, wanted: bool| {
-            if !wanted {
+    pub async fn lookup(&self, name: &str, families: AddressFamilies) -> Result<ResolvedAddrs, LookupError> {
+        let query = async |record_type: RecordType, enabled: bool| {
+            if !enabled {
                 return Err(LookupError::NoAddress);
             }
-            let answer = tokio::time::timeout(self.timeout, self.first_answer(name, kind)).await;
-            answer.unwrap_or(Err(LookupError::TimedOut))
+            let result = tokio::time::timeout(self.timeout, self.query_servers(name, record_type)).await;
+            result.unwrap_or(Err(LookupError::TimedOut))
         };
-        let (v4, v6) = both(ask(RecordType::A, families.v4), ask(RecordType::AAAA, families.v6)).await;
+        let (v4, v6) = join_families(query(RecordType::A, families.v4), query(RecordType::AAAA, families.v6)).await;
         match (v4, v6) {
             (Ok(v4), Ok(v6)) => {
                 let addresses = [v6.addresses, v4.addresses].concat();
-                Ok(Answer { addresses, canonical: v4.canonical.or(v6.canonical), ttl: v4.ttl.min(v6.ttl) })
+                Ok(ResolvedAddrs { addresses, canonical: v4.canonical.or(v6.canonical), ttl: v4.ttl.min(v6.ttl) })
             }
-            (Ok(one), Err(error)) | (Err(error), Ok(one)) if error.is_of_server() => {
-                Ok(Answer { ttl: one.ttl.min(HALF_AN_ANSWER), ..one })
+            (Ok(partial), Err(error)) | (Err(error), Ok(partial)) if error.is_server_error() => {
+                Ok(ResolvedAddrs { ttl: partial.ttl.min(MAX_PARTIAL_TTL), ..partial })
             }
-            (Ok(one), Err(_)) | (Err(_), Ok(one)) => Ok(one),
+            (Ok(partial), Err(_)) | (Err(_), Ok(partial)) => Ok(partial),
             (Err(v4), Err(v6)) => Err(if families.v4 { v4 } else { v6 }),
         }
     }
 
     /// Asks the servers in their order, until one says what there is.
-    async fn first_answer(&self, name: &str, kind: RecordType) -> Asked {
-        let mut waiting = self.servers.iter();
-        let mut asked = FuturesUnordered::new();
-        let mut last = LookupError::NoServer;
+    async fn query_servers(&self, name: &str, record_type: RecordType) -> LookupResult {
+        let mut remaining = self.servers.iter();
+        let mut in_flight = FuturesUnordered::new();
+        let mut last_error = LookupError::NoServer;
         loop {
-            if let Some(server) = waiting.next() {
-                asked.push(question(server, name, kind));
+            if let Some(server) = remaining.next() {
+                in_flight.push(query_server(server, name, record_type));
             }
             tokio::select! {
-                answer = asked.next() => match answer {
-                    None => return Err(last),
-                    Some(Err(error)) if error.is_of_server() => last = error,
-                    Some(answer) => return answer,
+                result = in_flight.next() => match result {
+                    None => return Err(last_error),
+                    Some(Err(error)) if error.is_server_error() => last_error = error,
+                    Some(result) => return result,
                 },
-                () = tokio::time::sleep(self.timeout / HEAD_START), if waiting.len() > 0 => {}
+                () = tokio::time::sleep(self.timeout / STAGGER_DIVISOR), if remaining.len() > 0 => {}
             }
         }
     }
 }
 
-async fn question(dns: &TokioResolver, name: &str, kind: RecordType) -> Asked {
+async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> LookupResult {
     // The final dot makes it absolute: no search domain may turn an allowed name into another one.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
-    let answer = dns.lookup(absolute, kind).await.map_err(|error| {
-        tracing::debug!(name, %kind, %error, "name does not resolve");
-        reason_of(&error)
+    let lookup = dns.lookup(absolute, record_type).await.map_err(|error| {
+        tracing::debug!(name, %record_type, %error, "name does not resolve");
+        classify_error(&error)
     })?;
-    let addresses: Vec<_> = answer.answers().iter().filter_map(|record| record.data.ip_addr()).collect();
+    let addresses: Vec<_> = lookup.answers().iter().filter_map(|record| record.data.ip_addr()).collect();
     if addresses.is_empty() {
         return Err(LookupError::NoAddress);
     }
-    let canonical = canonical(&answer);
+    let canonical = canonical_name(&lookup);
     tracing::debug!(name, alias_of = canonical, ?addresses, "name resolved");
-    let ttl = answer.answers().iter().map(|record| record.ttl).min().unwrap_or(0);
-    Ok(Answer { addresses, canonical, ttl: Duration::from_secs(ttl.into()) })
+    let ttl = lookup.answers().iter().map(|record| record.ttl).min().unwrap_or(0);
+    Ok(ResolvedAddrs { addresses, canonical, ttl: Duration::from_secs(ttl.into()) })
 }
 
 /// The end of a chain of CNAMEs, in ASCII and without the final dot. DNS bounds a name to 255 bytes.
-fn canonical(answer: &Lookup) -> Option<String> {
-    answer.answers().iter().rev().find_map(|record| match &record.data {
+fn canonical_name(lookup: &Lookup) -> Option<String> {
+    lookup.answers().iter().rev().find_map(|record| match &record.data {
         RData::CNAME(target) => Some(target.to_ascii().trim_end_matches('.').to_owned()),
         _ => None,
     })
 }
 
-fn reason_of(error: &NetError) -> LookupError {
+fn classify_error(error: &NetError) -> LookupError {
     match error {
         NetError::Timeout => LookupError::TimedOut,
         NetError::Dns(DnsError::NoRecordsFound(_)) if error.is_nx_domain() => LookupError::NoName,
@@ -194,36 +194,36 @@ fn reason_of(error: &NetError) -> LookupError {
         NetError::Dns(DnsError::ResponseCode(_)) | NetError::Io(_) | NetError::NoConnections | NetError::Busy => {
             LookupError::ServerFailed
         }
-        _ => LookupError::BadAnswer,
+        _ => LookupError::BadResponse,
     }
 }
 
-type Asked = Result<Answer, LookupError>;
+type LookupResult = Result<ResolvedAddrs, LookupError>;
 
 /// Both answers. When one has addresses, the other is waited for a moment only; if it comes later it is ignored, and
 /// its addresses are not dialled.
-async fn both(v4: impl Future<Output = Asked>, v6: impl Future<Output = Asked>) -> (Asked, Asked) {
+async fn join_families(v4: impl Future<Output = LookupResult>, v6: impl Future<Output = LookupResult>) -> (LookupResult, LookupResult) {
     let (mut v4, mut v6) = (std::pin::pin!(v4), std::pin::pin!(v6));
     tokio::select! {
-        first = &mut v4 => {
-            let second = rest(first.is_ok(), v6).await;
-            (first, second)
+        v4_result = &mut v4 => {
+            let v6_result = await_second_family(v4_result.is_ok(), v6).await;
+            (v4_result, v6_result)
         }
-        second = &mut v6 => {
-            let first = rest(second.is_ok(), v4).await;
-            (first, second)
+        v6_result = &mut v6 => {
+            let v4_result = await_second_family(v6_result.is_ok(), v4).await;
+            (v4_result, v6_result)
         }
     }
 }
 
-async fn rest(enough: bool, other: impl Future<Output = Asked>) -> Asked {
-    if !enough {
+async fn await_second_family(has_addresses: bool, other: impl Future<Output = LookupResult>) -> LookupResult {
+    if !has_addresses {
         return other.await;
     }
-    tokio::time::timeout(OTHER_FAMILY, other).await.unwrap_or(Err(LookupError::TimedOut))
+    tokio::time::timeout(RESOLUTION_DELAY, other).await.unwrap_or(Err(LookupError::TimedOut))
 }
 
-fn build(server: SocketAddr, config: &ResolverConfig) -> io::Result<TokioResolver> {
+fn build_client(server: SocketAddr, config: &ResolverConfig) -> io::Result<TokioResolver> {
     let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
     for connection in &mut connections {
         connection.port = server.port();

@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 pub const BACKLOG: i32 = 4096;
 
 /// Whether the kernel hands connections that a closing listener has not accepted to the others on its address, or resets them.
-pub const MIGRATE: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
+pub const TCP_MIGRATE_REQ_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
 /// A socket that holds its port but accepts nothing yet.
 ///

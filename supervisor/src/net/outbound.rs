@@ -16,18 +16,18 @@ use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream};
 
 /// A destination that has not accepted by then counts as not answering.
-pub const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before probes. A dead peer is found after [`STALL`]: with a user time-out, their number does not count.
-const KEEPALIVE: Duration = Duration::from_secs(60);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// Pause between two tries while the process has no descriptor or memory for a connection.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A peer that takes none of the bytes that wait for it for this long is gone.
-const STALL: Duration = Duration::from_secs(300);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Bytes in which the kernel describes one route: a hundred, and more for one through a tunnel.
-const MOST_OF_A_ROUTE: usize = 4096;
+const MAX_ROUTE_MESSAGE_LEN: usize = 4096;
 
 /// Why there is no connection.
 #[derive(Debug, Error)]
@@ -37,7 +37,7 @@ pub enum ConnectError {
     Source(#[source] io::Error),
     /// All ports between the workload's address and this destination are in use.
     #[error("no local port is left for this destination")]
-    NoPort,
+    PortsExhausted,
     /// The destination did not answer.
     #[error("no answer in time")]
     TimedOut,
@@ -56,22 +56,22 @@ pub enum ConnectError {
 /// deadline for that.
 pub async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = loop {
-        match prepared(from, to) {
-            Err(error) if nova_daemon::sys::is_a_lack(&error) => tokio::time::sleep(REST).await,
-            prepared => break prepared.map_err(ConnectError::Source)?,
+        match bind_source(from, to) {
+            Err(error) if nova_daemon::sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            result => break result.map_err(ConnectError::Source)?,
         }
     };
-    let connected = tokio::time::timeout(CONNECT_DEADLINE, socket.connect(to)).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(to)).await;
     match connected {
         Err(_) => Err(ConnectError::TimedOut),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(ConnectError::NoPort),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(ConnectError::PortsExhausted),
         Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(ConnectError::TimedOut),
         Ok(Err(error)) => Err(ConnectError::Failed(error)),
-        Ok(Ok(stream)) => tune(&stream).map(|()| stream).map_err(ConnectError::Failed),
+        Ok(Ok(stream)) => set_socket_options(&stream).map(|()| stream).map_err(ConnectError::Failed),
     }
 }
 
-fn prepared(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
+fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     setsockopt(&socket, IpBindAddressNoPort, &true)?;
@@ -89,17 +89,17 @@ fn prepared(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
 /// # Errors
 /// When the kernel does not say.
 pub fn is_local(address: IpAddr) -> io::Result<bool> {
-    let kernel = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
-    kernel.send(&which_route(address), 0)?;
-    let mut answer = Vec::<u8>::with_capacity(MOST_OF_A_ROUTE);
-    kernel.recv(&mut answer, libc::MSG_DONTWAIT)?;
-    let answer = NetlinkBuffer::new_checked(answer.as_slice()).map_err(io::Error::other)?;
-    if answer.message_type() == libc::RTM_NEWROUTE {
+    let netlink = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
+    netlink.send(&encode_route_request(address), 0)?;
+    let mut response = Vec::<u8>::with_capacity(MAX_ROUTE_MESSAGE_LEN);
+    netlink.recv(&mut response, libc::MSG_DONTWAIT)?;
+    let response = NetlinkBuffer::new_checked(response.as_slice()).map_err(io::Error::other)?;
+    if response.message_type() == libc::RTM_NEWROUTE {
         // The attributes are left alone: a kernel may have some that nobody here knows.
-        let route = RouteHeader::parse(answer.payload()).map_err(io::Error::other)?;
+        let route = RouteHeader::parse(response.payload()).map_err(io::Error::other)?;
         return Ok(route.kind == RouteType::Local);
     }
-    let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
+    let error = ErrorBuffer::new_checked(response.payload()).map_err(io::Error::other)?;
     match error.code().map_or(0, |code| code.get().saturating_abs()) {
         // No route, or one of the types `unreachable`, `prohibit` and `blackhole`: nothing gets there, nor here.
         libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL => Ok(false),
@@ -108,17 +108,17 @@ pub fn is_local(address: IpAddr) -> io::Result<bool> {
 }
 
 /// The question of `ip route get`.
-fn which_route(to: IpAddr) -> Vec<u8> {
+fn encode_route_request(to: IpAddr) -> Vec<u8> {
     let mut route = RouteMessage::default();
-    let (family, length) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+    let (family, prefix_len) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
     route.header.address_family = family;
-    route.header.destination_prefix_length = length;
+    route.header.destination_prefix_length = prefix_len;
     route.attributes.push(RouteAttribute::Destination(to.into()));
-    let mut question = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(route));
-    question.header.flags = NLM_F_REQUEST;
-    question.finalize();
-    let mut bytes = vec![0; question.buffer_len()];
-    question.serialize(&mut bytes);
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(route));
+    request.header.flags = NLM_F_REQUEST;
+    request.finalize();
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
     bytes
 }
 
@@ -126,9 +126,9 @@ fn which_route(to: IpAddr) -> Vec<u8> {
 ///
 /// # Errors
 /// Those of the socket calls.
-pub fn tune(stream: &TcpStream) -> io::Result<()> {
+pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(STALL))?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 4).with_retries(4);
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 4).with_retries(4);
     socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }

@@ -24,149 +24,149 @@ use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use super::run_dir::RunDir;
-use super::slot::hashed;
+use super::slot::short_hash;
 
 /// Between two tries to take a name, and between two looks for the other instance.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One of two instances that share a run directory.
 #[derive(Debug, Clone)]
-pub struct Pair {
+pub struct InstancePair {
     /// Its slot, 0 or 1.
     pub slot: u8,
     /// Where both have their sockets.
     pub run_dir: RunDir,
 }
 
-impl Pair {
+impl InstancePair {
     /// Tells the other instance that callers of `ip` are served here, for as long as the stream is there. It never says anything.
     #[must_use]
-    pub fn serve(&self, ip: IpAddr) -> BoxStream<'static, bool> {
-        stream::once(hold(self.name("serves", &ip, self.slot)).map(|never| match never {})).boxed()
+    pub fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
+        stream::once(hold_socket(self.socket_path("serves", &ip, self.slot)).map(|never| match never {})).boxed()
     }
 
     /// Says whenever the other instance begins to serve the callers of `ip` (`true`), or ceases to.
     #[must_use]
-    pub fn follow(&self, ip: IpAddr) -> BoxStream<'static, bool> {
-        let name = self.name("serves", &ip, self.slot ^ 1);
-        follow(move || find(name.clone()))
+    pub fn watch_peer_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
+        let socket = self.socket_path("serves", &ip, self.slot ^ 1);
+        watch_connection(move || connect_to_peer(socket.clone()))
     }
 
     /// Says whenever the other instance that reads `file` comes (`true`) or goes. The second one calls the first one, so both know at once.
     #[must_use]
-    pub fn follow_reader(&self, file: &Path) -> BoxStream<'static, bool> {
-        let name = self.name("reads", &hashed(file.as_os_str().as_encoded_bytes()), 0);
-        if self.slot == 0 { follow(move || be_found(name.clone())) } else { follow(move || find(name.clone())) }
+    pub fn watch_peer_reader(&self, file: &Path) -> BoxStream<'static, bool> {
+        let socket = self.socket_path("reads", &short_hash(file.as_os_str().as_encoded_bytes()), 0);
+        if self.slot == 0 { watch_connection(move || accept_peer(socket.clone())) } else { watch_connection(move || connect_to_peer(socket.clone())) }
     }
 
     /// Tells the other instance that calls of the app at `ip` are served here, for as long as this is awaited.
-    pub async fn serve_calls(self, ip: IpAddr) -> Infallible {
-        hold(self.name("calls", &ip, self.slot)).await
+    pub async fn advertise_egress(self, ip: IpAddr) -> Infallible {
+        hold_socket(self.socket_path("calls", &ip, self.slot)).await
     }
 
     /// Whether the other instance serves calls of the app at `ip` now.
-    pub async fn are_calls_served(&self, ip: IpAddr) -> bool {
-        is_held(self.name("calls", &ip, self.slot ^ 1)).await
+    pub async fn peer_serves_egress(&self, ip: IpAddr) -> bool {
+        is_listening(self.socket_path("calls", &ip, self.slot ^ 1)).await
     }
 
     /// Tells the other instance that calls of the app at `ip` get their credentials here, for as long as this is awaited.
-    pub async fn hold_credentials(self, ip: IpAddr) -> Infallible {
-        hold(self.name("credentials", &ip, self.slot)).await
+    pub async fn advertise_credentials(self, ip: IpAddr) -> Infallible {
+        hold_socket(self.socket_path("credentials", &ip, self.slot)).await
     }
 
     /// Whether calls of the app at `ip` get their credentials at the other instance now.
-    pub async fn are_credentials_held(&self, ip: IpAddr) -> bool {
-        is_held(self.name("credentials", &ip, self.slot ^ 1)).await
+    pub async fn peer_has_credentials(&self, ip: IpAddr) -> bool {
+        is_listening(self.socket_path("credentials", &ip, self.slot ^ 1)).await
     }
 
-    fn name(&self, what: &str, whose: &impl Display, slot: u8) -> Name {
-        Name { path: self.run_dir.join(&format!("{what}-{whose}-{slot}")), _run_dir: self.run_dir.clone() }
+    fn socket_path(&self, role: &str, subject: &impl Display, slot: u8) -> SocketPath {
+        SocketPath { path: self.run_dir.join(&format!("{role}-{subject}-{slot}")), _run_dir: self.run_dir.clone() }
     }
 }
 
 /// The path of a socket, and the open directory that keeps it valid.
 #[derive(Clone)]
-struct Name {
+struct SocketPath {
     path: PathBuf,
     _run_dir: RunDir,
 }
 
 /// A listener that removes its path when dropped.
-struct Bound {
+struct BoundListener {
     listener: UnixListener,
-    name: Name,
+    socket: SocketPath,
 }
 
-impl Bound {
+impl BoundListener {
     /// Replaces the socket of a killed process, and fails while the previous holder is alive.
-    fn new(name: &Name) -> io::Result<Self> {
+    fn new(socket: &SocketPath) -> io::Result<Self> {
         // A live stream socket rejects a datagram socket with EPROTOTYPE, and never sees the attempt.
-        let probe = UnixDatagram::unbound()?.connect(&name.path);
+        let probe = UnixDatagram::unbound()?.connect(&socket.path);
         if probe.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
-            std::fs::remove_file(&name.path)?;
+            std::fs::remove_file(&socket.path)?;
         }
-        Ok(Self { listener: UnixListener::bind(&name.path)?, name: name.clone() })
+        Ok(Self { listener: UnixListener::bind(&socket.path)?, socket: socket.clone() })
     }
 }
 
-impl Drop for Bound {
+impl Drop for BoundListener {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.name.path);
+        let _ = std::fs::remove_file(&self.socket.path);
     }
 }
 
 /// Says whenever `meet` has found the other instance (`true`), and when that one has gone.
-fn follow<M>(meet: impl Fn() -> M + Send + 'static) -> BoxStream<'static, bool>
+fn watch_connection<M>(establish: impl Fn() -> M + Send + 'static) -> BoxStream<'static, bool>
 where
     M: Future<Output = UnixStream> + Send + 'static,
 {
-    let next = move |found: Option<UnixStream>| {
-        let meeting = meet();
+    let next = move |connection: Option<UnixStream>| {
+        let connecting = establish();
         async move {
-            let Some(mut other) = found else { return Some((true, Some(meeting.await))) };
+            let Some(mut peer) = connection else { return Some((true, Some(connecting.await))) };
             // Nothing is ever sent, so this waits for the end.
-            let _ = other.read(&mut [0]).await;
+            let _ = peer.read(&mut [0]).await;
             Some((false, None))
         }
     };
     stream::unfold(None, next).boxed()
 }
 
-async fn hold(name: Name) -> Infallible {
-    let mut other = None;
+async fn hold_socket(socket: SocketPath) -> Infallible {
+    let mut peer = None;
     loop {
         // Fails while the process before this one still ends.
-        if let Ok(bound) = Bound::new(&name) {
+        if let Ok(bound) = BoundListener::new(&socket) {
             while let Ok(stream) = bound.listener.accept().await {
                 // There is one other instance: when it comes again, it has let go of the connection before.
-                drop(other.replace(stream));
+                drop(peer.replace(stream));
             }
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn is_held(name: Name) -> bool {
-    UnixStream::connect(&name.path).await.is_ok()
+async fn is_listening(socket: SocketPath) -> bool {
+    UnixStream::connect(&socket.path).await.is_ok()
 }
 
-async fn find(name: Name) -> UnixStream {
+async fn connect_to_peer(socket: SocketPath) -> UnixStream {
     loop {
-        match UnixStream::connect(&name.path).await {
+        match UnixStream::connect(&socket.path).await {
             Ok(stream) => return stream,
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_INTERVAL).await,
         }
     }
 }
 
-async fn be_found(name: Name) -> UnixStream {
+async fn accept_peer(socket: SocketPath) -> UnixStream {
     loop {
-        if let Ok(bound) = Bound::new(&name)
+        if let Ok(bound) = BoundListener::new(&socket)
             && let Ok(stream) = bound.listener.accept().await
         {
             return stream;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -176,68 +176,68 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     fn ip(last: u8) -> IpAddr {
         Ipv4Addr::new(10, 0, 0, last).into()
     }
 
-    fn pair(dir: &tempfile::TempDir, slot: u8) -> Pair {
-        Pair { slot, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") }
+    fn pair(dir: &tempfile::TempDir, slot: u8) -> InstancePair {
+        InstancePair { slot, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") }
     }
 
     #[tokio::test]
     async fn replaces_only_a_dead_socket() {
         let dir = tempfile::tempdir().expect("a directory");
-        let name = pair(&dir, 0).name("serves", &"ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 0);
-        drop(UnixDatagram::bind(&name.path).expect("bound"));
+        let socket = pair(&dir, 0).socket_path("serves", &"ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 0);
+        drop(UnixDatagram::bind(&socket.path).expect("bound"));
         // A child that another test forks keeps the socket alive until its exec.
         let replaced = async {
             loop {
-                match Bound::new(&name) {
+                match BoundListener::new(&socket) {
                     Ok(bound) => return bound,
                     Err(_) => sleep(Duration::from_millis(10)).await,
                 }
             }
         };
-        let live = tokio::time::timeout(PATIENCE, replaced).await.expect("replaced");
-        assert!(Bound::new(&name).is_err() && is_held(name.clone()).await);
+        let live = tokio::time::timeout(TIMEOUT, replaced).await.expect("replaced");
+        assert!(BoundListener::new(&socket).is_err() && is_listening(socket.clone()).await);
         drop(live);
-        assert!(!name.path.exists());
+        assert!(!socket.path.exists());
     }
 
-    async fn next(news: &mut BoxStream<'static, bool>) -> Option<bool> {
-        tokio::time::timeout(PATIENCE, news.next()).await.expect("it says something")
+    async fn next(events: &mut BoxStream<'static, bool>) -> Option<bool> {
+        tokio::time::timeout(TIMEOUT, events.next()).await.expect("it says something")
     }
 
     #[tokio::test]
-    async fn an_instance_hears_when_the_other_one_begins_and_ceases_to_serve_an_address() {
+    async fn reports_peer_serving_changes() {
         let dir = tempfile::tempdir().expect("a directory");
         let (a, b) = (pair(&dir, 0), pair(&dir, 1));
         // Neither its own word counts nor one about another address.
-        let (mut own, mut elsewhere) = (a.serve(ip(1)), b.serve(ip(2)));
-        assert!(own.next().now_or_never().is_none() && elsewhere.next().now_or_never().is_none());
-        let mut news = a.follow(ip(1));
+        let (mut own, mut other_address) = (a.advertise_serving(ip(1)), b.advertise_serving(ip(2)));
+        assert!(own.next().now_or_never().is_none() && other_address.next().now_or_never().is_none());
+        let mut events = a.watch_peer_serving(ip(1));
         for _ in 0..2 {
-            let mut word = b.serve(ip(1));
+            let mut advertisement = b.advertise_serving(ip(1));
             tokio::select! {
-                said = next(&mut news) => assert_eq!(said, Some(true)),
-                _ = word.next() => panic!("it says nothing"),
+                event = next(&mut events) => assert_eq!(event, Some(true)),
+                _ = advertisement.next() => panic!("it says nothing"),
             }
-            drop(word);
-            assert_eq!(next(&mut news).await, Some(false));
+            drop(advertisement);
+            assert_eq!(next(&mut events).await, Some(false));
         }
     }
 
     #[tokio::test]
-    async fn two_that_read_one_file_of_endpoints_see_each_other_come_and_go() {
+    async fn detects_peer_reading_same_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        let both = || [0, 1].map(|slot| pair(&dir, slot).follow_reader(Path::new("/endpoints.yaml")));
-        let [mut a, mut b] = both();
+        let watch_both = || [0, 1].map(|slot| pair(&dir, slot).watch_peer_reader(Path::new("/endpoints.yaml")));
+        let [mut a, mut b] = watch_both();
         assert_eq!(tokio::join!(next(&mut a), next(&mut b)), (Some(true), Some(true)));
         drop(b);
         assert_eq!(next(&mut a).await, Some(false));
-        let [_, mut b] = both();
+        let [_, mut b] = watch_both();
         assert_eq!(tokio::join!(next(&mut a), next(&mut b)), (Some(true), Some(true)));
         drop(a);
         assert_eq!(next(&mut b).await, Some(false));

@@ -9,10 +9,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
 /// An answer that has not come by then is not waited for.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Payload of every ping of every workload, as long as that of `ping`: no byte of an app goes out.
 const PAYLOAD: &[u8; 56] = b"nova-runtime pings for a workload; its data stays inside";
-const HEADER: usize = 8;
+const HEADER_LEN: usize = 8;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
 
@@ -40,7 +40,7 @@ pub struct Ping {
 /// [`PingError`]
 pub async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<Ping, PingError> {
     let socket = open(from, to)?;
-    socket.send(&request(sequence)).await?;
+    socket.send(&encode_request(sequence)).await?;
     Ok(Ping { socket, to, sequence })
 }
 
@@ -49,9 +49,9 @@ impl Ping {
     ///
     /// # Errors
     /// The socket's; [`io::ErrorKind::TimedOut`] after 5 seconds.
-    pub async fn answered(self) -> io::Result<()> {
-        let answer = answer(&self.socket, self.to, self.sequence);
-        tokio::time::timeout(ANSWER_DEADLINE, answer).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    pub async fn wait_for_reply(self) -> io::Result<()> {
+        let reply = recv_reply(&self.socket, self.to, self.sequence);
+        tokio::time::timeout(REPLY_TIMEOUT, reply).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -67,24 +67,24 @@ fn open(from: Ipv4Addr, to: Ipv4Addr) -> Result<UdpSocket, PingError> {
     Ok(UdpSocket::from_std(socket.into())?)
 }
 
-fn request(sequence: u16) -> Vec<u8> {
+fn encode_request(sequence: u16) -> Vec<u8> {
     let [high, low] = sequence.to_be_bytes();
     [&[ECHO_REQUEST, 0, 0, 0, 0, 0, high, low], &PAYLOAD[..]].concat()
 }
 
-async fn answer(socket: &UdpSocket, to: Ipv4Addr, sequence: u16) -> io::Result<()> {
-    let mut buffer = [0; HEADER + PAYLOAD.len() + 1];
+async fn recv_reply(socket: &UdpSocket, to: Ipv4Addr, sequence: u16) -> io::Result<()> {
+    let mut buffer = [0; HEADER_LEN + PAYLOAD.len() + 1];
     loop {
         // The kernel compares identifiers, not addresses, even of a connected ping socket.
         let (length, from) = socket.recv_from(&mut buffer).await?;
-        if from.ip() == IpAddr::V4(to) && is_answer(&buffer[..length], sequence) {
+        if from.ip() == IpAddr::V4(to) && is_matching_reply(&buffer[..length], sequence) {
             return Ok(());
         }
     }
 }
 
-fn is_answer(message: &[u8], sequence: u16) -> bool {
-    let Some((header, payload)) = message.split_first_chunk::<HEADER>() else { return false };
+fn is_matching_reply(message: &[u8], sequence: u16) -> bool {
+    let Some((header, payload)) = message.split_first_chunk::<HEADER_LEN>() else { return false };
     header[..2] == [ECHO_REPLY, 0] && header[6..] == sequence.to_be_bytes() && payload == PAYLOAD
 }
 
@@ -93,15 +93,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_answer_to_this_very_ping_counts() {
-        let mut answer = request(7);
-        assert!(!is_answer(&answer, 7), "a request is no answer");
-        answer[0] = ECHO_REPLY;
-        assert!(is_answer(&answer, 7) && !is_answer(&answer, 8));
-        assert!(!is_answer(&answer[..answer.len() - 1], 7) && !is_answer(&[&answer[..], b"x"].concat(), 7));
-        let last = answer.len() - 1;
-        answer[last] ^= 1;
-        assert!(!is_answer(&answer, 7), "other bytes");
-        assert!(!is_answer(&[0; 7], 0) && !is_answer(&[], 0));
+    fn matches_only_own_reply() {
+        let mut reply = encode_request(7);
+        assert!(!is_matching_reply(&reply, 7), "a request is no answer");
+        reply[0] = ECHO_REPLY;
+        assert!(is_matching_reply(&reply, 7) && !is_matching_reply(&reply, 8));
+        assert!(!is_matching_reply(&reply[..reply.len() - 1], 7) && !is_matching_reply(&[&reply[..], b"x"].concat(), 7));
+        let last = reply.len() - 1;
+        reply[last] ^= 1;
+        assert!(!is_matching_reply(&reply, 7), "other bytes");
+        assert!(!is_matching_reply(&[0; 7], 0) && !is_matching_reply(&[], 0));
     }
 }

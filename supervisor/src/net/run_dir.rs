@@ -60,15 +60,15 @@ impl RunDir {
     /// As [`RunDir::open`].
     pub fn check(path: &Path, run_as: Option<(u32, u32)>) -> Result<(), RunDirError> {
         let uid = privileges::final_uid(run_as);
-        let checked = match fs::symlink_metadata(path) {
+        let result = match fs::symlink_metadata(path) {
             Ok(_) if run_as.is_some() && is_unclaimed(path) => Ok(()),
-            Ok(found) => require_private(&found, uid),
+            Ok(metadata) => require_private(&metadata, uid),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                files::may_write(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new(".")))
+                files::check_writable(path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new(".")))
             }
             Err(error) => Err(error),
         };
-        checked.map_err(|cause| RunDirError { path: path.to_owned(), uid, cause })
+        result.map_err(|cause| RunDirError { path: path.to_owned(), uid, cause })
     }
 
     /// Returns a path to the entry `name` that is valid in this process, and short enough for a socket address.
@@ -96,17 +96,17 @@ pub(super) fn try_lock(file: &File) -> io::Result<bool> {
 
 /// Returns whether `path` is an empty private directory of the user that started this process.
 fn is_unclaimed(path: &Path) -> bool {
-    fs::symlink_metadata(path).and_then(|found| require_private(&found, geteuid().as_raw())).is_ok()
+    fs::symlink_metadata(path).and_then(|metadata| require_private(&metadata, geteuid().as_raw())).is_ok()
         && fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-fn require_private(found: &Metadata, uid: u32) -> io::Result<()> {
-    if !found.is_dir() {
+fn require_private(metadata: &Metadata, uid: u32) -> io::Result<()> {
+    if !metadata.is_dir() {
         Err(ErrorKind::NotADirectory.into())
-    } else if found.uid() != uid {
-        Err(io::Error::other(format!("it belongs to uid {}", found.uid())))
-    } else if found.mode() & 0o077 != 0 {
-        Err(io::Error::other(format!("its mode is {:o}", found.mode() & 0o7777)))
+    } else if metadata.uid() != uid {
+        Err(io::Error::other(format!("it belongs to uid {}", metadata.uid())))
+    } else if metadata.mode() & 0o077 != 0 {
+        Err(io::Error::other(format!("its mode is {:o}", metadata.mode() & 0o7777)))
     } else {
         Ok(())
     }
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejects_a_directory_that_others_can_enter() {
+    fn rejects_non_private_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, link) = (dir.path().join("guests/run"), dir.path().join("link"));
         RunDir::check(&path, None).expect("can be created");

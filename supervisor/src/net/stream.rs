@@ -15,10 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{client, server};
 
-use crate::limits::circuit_breaker::Place;
-use crate::limits::links::Link;
+use crate::limits::circuit_breaker::DestinationPermit;
+use crate::limits::links::LinkPermit;
 use crate::limits::memory;
-use crate::protocol::framing::deadline::Deadline;
+use crate::protocol::framing::deadline::LazyTimer;
 use crate::tls::Callee;
 
 /// A connection.
@@ -26,28 +26,28 @@ pub enum Stream {
     /// Plain TCP.
     Tcp(TcpStream),
     /// TCP to a destination outside, with its place among the endpoint's connections to it.
-    Dialled(TcpStream, Place),
+    Dialled(TcpStream, DestinationPermit),
     /// TLS that we terminate.
     TlsServer(Box<server::TlsStream<TcpStream>>),
     /// TLS of an app, which we answer in the place of its destination.
-    Intercepted(Box<server::TlsStream<Prefixed>>),
+    Intercepted(Box<server::TlsStream<PrefixedStream>>),
     /// TLS that we originate, over TCP or over the tunnel of a parent proxy; with the workload at its end, if it leads to one.
     TlsClient(Box<client::TlsStream<Stream>>, Option<Arc<Callee>>),
     /// A guest, with the connection's place among those that its relay carries.
-    Guest(Box<GuestStream>, Link),
+    Guest(Box<GuestStream>, LinkPermit),
 }
 
 /// Proof that bytes did not come out of TLS that was ended here. Only a connection gives one. Bytes without it came out
 /// of TLS, and leave in TLS or not at all.
 #[derive(Debug, Clone, Copy)]
-pub struct Plaintext(());
+pub struct PlaintextProof(());
 
 impl Stream {
     /// The proof that bytes read from this connection came without TLS; `None` where TLS was answered.
     #[must_use]
-    pub fn plaintext(&self) -> Option<Plaintext> {
+    pub fn plaintext(&self) -> Option<PlaintextProof> {
         match self {
-            Self::Tcp(_) | Self::Dialled(..) | Self::Guest(..) => Some(Plaintext(())),
+            Self::Tcp(_) | Self::Dialled(..) | Self::Guest(..) => Some(PlaintextProof(())),
             Self::TlsServer(_) | Self::Intercepted(_) | Self::TlsClient(..) => None,
         }
     }
@@ -95,9 +95,9 @@ impl Stream {
 
     /// How many bytes the kernel has still to deliver, which it forgets when the connection is reset. An end that is gone gets none.
     #[must_use]
-    pub fn undelivered(&self) -> u32 {
+    pub fn unsent_bytes(&self) -> u32 {
         let tcp = self.peer_addr().and_then(|_| self.tcp());
-        tcp.map_or(0, |tcp| sys::undelivered(tcp.as_fd()))
+        tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
     }
 
     fn guest_mut(&mut self) -> Option<&mut GuestStream> {
@@ -156,7 +156,7 @@ macro_rules! each {
 
 impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        ready!(memory::poll_turn(cx))?;
+        ready!(memory::poll_budget(cx))?;
         match self.get_mut() {
             Self::Tcp(tcp) | Self::Dialled(tcp, _) => Pin::new(tcp).poll_read(cx, buf),
             Self::TlsServer(tls) => poll_read_tls(tls, cx, buf),
@@ -200,36 +200,36 @@ impl AsyncWrite for Stream {
 }
 
 /// A connection from which some bytes were read already. Reads give them again, first.
-pub struct Prefixed {
-    first: bytes::Bytes,
+pub struct PrefixedStream {
+    prefix: bytes::Bytes,
     inner: Stream,
-    stalled: Deadline,
+    stall_timer: LazyTimer,
 }
 
 /// A peer that takes none of its waiting bytes for this long is gone. For TCP the kernel keeps that time as well.
-const STALL: Duration = Duration::from_secs(300);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-impl Prefixed {
+impl PrefixedStream {
     /// Reads give `first`, then what comes from `inner`.
     #[must_use]
-    pub fn new(first: bytes::Bytes, inner: Stream) -> Self {
-        Self { first, inner, stalled: Deadline::default() }
+    pub fn new(prefix: bytes::Bytes, inner: Stream) -> Self {
+        Self { prefix, inner, stall_timer: LazyTimer::default() }
     }
 
     /// The result of a write, or an error when the peer has taken nothing for too long.
-    fn taken<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn check_stall<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.stalled.stop();
+            self.stall_timer.stop();
             return written;
         }
-        self.stalled.start(STALL);
-        self.stalled.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        self.stall_timer.start(WRITE_STALL_TIMEOUT);
+        self.stall_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// What was read already and not consumed yet.
     #[must_use]
-    pub fn first(&self) -> &[u8] {
-        &self.first
+    pub fn prefix(&self) -> &[u8] {
+        &self.prefix
     }
 
     /// As [`Stream::callee`].
@@ -246,18 +246,18 @@ impl Prefixed {
 
     /// As [`Stream::plaintext`].
     #[must_use]
-    pub fn plaintext(&self) -> Option<Plaintext> {
+    pub fn plaintext(&self) -> Option<PlaintextProof> {
         self.inner.plaintext()
     }
 
     /// The bytes not consumed yet, and the connection.
     #[must_use]
     pub fn into_parts(self) -> (bytes::Bytes, Stream) {
-        (self.first, self.inner)
+        (self.prefix, self.inner)
     }
 
     /// Whether dropping the connection sends a reset. For plain TCP only: over TLS, a good end is said in TLS.
-    pub fn reset_if_dropped(&self, reset: bool) {
+    pub fn set_reset_on_drop(&self, reset: bool) {
         if let Stream::Tcp(tcp) = &self.inner {
             // Fails only on a socket that is gone already.
             let _ = socket2::SockRef::from(tcp).set_linger(reset.then_some(Duration::ZERO));
@@ -270,30 +270,30 @@ impl Prefixed {
     }
 }
 
-impl From<Stream> for Prefixed {
+impl From<Stream> for PrefixedStream {
     /// Nothing was read yet.
     fn from(inner: Stream) -> Self {
         Self::new(bytes::Bytes::new(), inner)
     }
 }
 
-impl AsyncRead for Prefixed {
+impl AsyncRead for PrefixedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.first.is_empty() {
+        if this.prefix.is_empty() {
             return Pin::new(&mut this.inner).poll_read(cx, buf);
         }
-        let taken = this.first.split_to(this.first.len().min(buf.remaining()));
-        buf.put_slice(&taken);
+        let chunk = this.prefix.split_to(this.prefix.len().min(buf.remaining()));
+        buf.put_slice(&chunk);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Prefixed {
+impl AsyncWrite for PrefixedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.inner).poll_write(cx, buf);
-        this.taken(cx, written)
+        this.check_stall(cx, written)
     }
 
     fn poll_write_vectored(
@@ -303,7 +303,7 @@ impl AsyncWrite for Prefixed {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.inner).poll_write_vectored(cx, bufs);
-        this.taken(cx, written)
+        this.check_stall(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -313,12 +313,12 @@ impl AsyncWrite for Prefixed {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let flushed = Pin::new(&mut this.inner).poll_flush(cx);
-        this.taken(cx, flushed)
+        this.check_stall(cx, flushed)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let shut = Pin::new(&mut this.inner).poll_shutdown(cx);
-        this.taken(cx, shut)
+        let result = Pin::new(&mut this.inner).poll_shutdown(cx);
+        this.check_stall(cx, result)
     }
 }

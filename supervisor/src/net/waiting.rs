@@ -5,93 +5,93 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use nova_proto::broker::Refusal;
+use nova_proto::broker::BrokerError;
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Shortest and longest pause between two tries while the queue of an app is full: its next `accept` makes room.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 
 /// The lines, one for each app that somebody calls now.
 #[derive(Debug, Default)]
-pub(super) struct Lines(Mutex<HashMap<(PodUid, SocketFile), Weak<Line>>>);
+pub(super) struct BacklogQueues(Mutex<HashMap<(PodUid, SocketFile), Weak<WaitQueue>>>);
 
 /// Whoever holds the lock is the first one.
-type Line = tokio::sync::Mutex<Option<Full>>;
+type WaitQueue = tokio::sync::Mutex<Option<BacklogBackoff>>;
 
 /// What the first one knows of an app whose queue is full, and leaves to the next one.
 #[derive(Debug)]
-struct Full {
-    since: Instant,
-    next_try: Instant,
+struct BacklogBackoff {
+    full_since: Instant,
+    next_attempt: Instant,
 }
 
-impl Lines {
+impl BacklogQueues {
     /// Opens a connection to an app. While its queue is full, that is tried again for as long as `patience` lasts.
-    pub(super) async fn pass<T, F: Future<Output = Result<T, Refusal>>>(
+    pub(super) async fn connect<T, F: Future<Output = Result<T, BrokerError>>>(
         &self,
         pod: &PodUid,
         file: &SocketFile,
-        patience: Duration,
+        max_wait: Duration,
         open: impl Fn() -> F,
-    ) -> Result<T, Refusal> {
-        if patience.is_zero() {
+    ) -> Result<T, BrokerError> {
+        if max_wait.is_zero() {
             return open().await;
         }
-        let line = self.line(pod, file);
-        let nobody_waits = line.try_lock().is_ok();
-        if nobody_waits {
+        let queue = self.queue(pod, file);
+        let is_queue_empty = queue.try_lock().is_ok();
+        if is_queue_empty {
             match open().await {
-                Err(Refusal::Overloaded) => {}
-                opened => {
+                Err(BrokerError::Overloaded) => {}
+                result => {
                     // Whoever gave up has left word of a queue that was full then.
-                    if let Ok(mut full) = line.try_lock() {
-                        *full = None;
+                    if let Ok(mut backoff) = queue.try_lock() {
+                        *backoff = None;
                     }
-                    return opened;
+                    return result;
                 }
             }
         }
-        timeout(patience, wait(&line, open)).await.unwrap_or(Err(Refusal::Overloaded))
+        timeout(max_wait, wait_and_retry(&queue, open)).await.unwrap_or(Err(BrokerError::Overloaded))
     }
 
-    fn line(&self, pod: &PodUid, file: &SocketFile) -> Arc<Line> {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn queue(&self, pod: &PodUid, file: &SocketFile) -> Arc<WaitQueue> {
+        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let app = (pod.clone(), file.clone());
-        if let Some(line) = lines.get(&app).and_then(Weak::upgrade) {
-            return line;
+        if let Some(queue) = queues.get(&app).and_then(Weak::upgrade) {
+            return queue;
         }
-        lines.retain(|_, line| line.strong_count() > 0);
-        let line = Arc::default();
-        lines.insert(app, Arc::downgrade(&line));
-        line
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Arc::default();
+        queues.insert(app, Arc::downgrade(&queue));
+        queue
     }
 }
 
-async fn wait<T, F: Future<Output = Result<T, Refusal>>>(line: &Line, open: impl Fn() -> F) -> Result<T, Refusal> {
-    let mut full = line.lock().await;
+async fn wait_and_retry<T, F: Future<Output = Result<T, BrokerError>>>(queue: &WaitQueue, open: impl Fn() -> F) -> Result<T, BrokerError> {
+    let mut backoff = queue.lock().await;
     loop {
-        if let Some(full) = &*full {
-            sleep_until(full.next_try).await;
+        if let Some(backoff) = &*backoff {
+            sleep_until(backoff.next_attempt).await;
         }
         match open().await {
-            Err(Refusal::Overloaded) => {
+            Err(BrokerError::Overloaded) => {
                 let now = Instant::now();
-                let since = full.as_ref().map_or(now, |full| full.since);
-                *full = Some(Full { since, next_try: now + pause(now - since) });
+                let full_since = backoff.as_ref().map_or(now, |backoff| backoff.full_since);
+                *backoff = Some(BacklogBackoff { full_since, next_attempt: now + retry_delay(now - full_since) });
             }
-            opened => {
-                *full = None;
-                return opened;
+            result => {
+                *backoff = None;
+                return result;
             }
         }
     }
 }
 
 /// How long to rest when the queue has been full for so long: an app that never accepts must not keep the broker busy.
-fn pause(full_for: Duration) -> Duration {
-    (full_for / 2).clamp(PAUSES.0, PAUSES.1)
+fn retry_delay(full_for: Duration) -> Duration {
+    (full_for / 2).clamp(RETRY_DELAY_BOUNDS.0, RETRY_DELAY_BOUNDS.1)
 }
 
 #[cfg(test)]
@@ -103,72 +103,72 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(8);
+    const TIMEOUT: Duration = Duration::from_secs(8);
 
     fn app(pod: &str) -> (PodUid, SocketFile) {
         (PodUid::new(pod).expect("a uid"), SocketFile::new("app.sock").expect("a name"))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn however_many_wait_for_an_app_that_never_accepts_one_of_them_tries() {
-        let (lines, (pod, file), tries) = (Lines::default(), app("stuck"), Cell::new(0));
+    async fn only_first_waiter_retries_full_backlog() {
+        let (queues, (pod, file), attempts) = (BacklogQueues::default(), app("stuck"), Cell::new(0));
         let open = || async {
-            tries.set(tries.get() + 1);
-            Err::<(), _>(Refusal::Overloaded)
+            attempts.set(attempts.get() + 1);
+            Err::<(), _>(BrokerError::Overloaded)
         };
         // All at once, and then one after another for a minute.
         let calls = (0..900_u64).map(|call| {
-            let (lines, pod, file, open) = (&lines, &pod, &file, &open);
+            let (queues, pod, file, open) = (&queues, &pod, &file, &open);
             async move {
                 sleep(Duration::from_millis(call.saturating_sub(300) * 100)).await;
-                lines.pass(pod, file, PATIENCE, open).await
+                queues.connect(pod, file, TIMEOUT, open).await
             }
         });
-        assert!(join_all(calls).await.into_iter().all(|call| call == Err(Refusal::Overloaded)));
-        assert!(tries.get() < 120, "about one a second: {}", tries.get());
-        assert!(lines.pass(&pod, &file, Duration::ZERO, || async { Ok(()) }).await.is_ok());
+        assert!(join_all(calls).await.into_iter().all(|call| call == Err(BrokerError::Overloaded)));
+        assert!(attempts.get() < 120, "about one a second: {}", attempts.get());
+        assert!(queues.connect(&pod, &file, Duration::ZERO, || async { Ok(()) }).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_wait_come_through_soon_after_there_is_room_and_no_other_app_is_held_up() {
-        let (lines, (pod, file), began) = (Lines::default(), app("busy"), Instant::now());
-        let opens = began + Duration::from_secs(4);
-        let open = || async { if Instant::now() < opens { Err(Refusal::Overloaded) } else { Ok(()) } };
-        let waiting = join_all((0..300).map(|_| lines.pass(&pod, &file, PATIENCE, open)));
+    async fn drains_waiters_without_blocking_others() {
+        let (queues, (pod, file), start) = (BacklogQueues::default(), app("busy"), Instant::now());
+        let accepts_at = start + Duration::from_secs(4);
+        let open = || async { if Instant::now() < accepts_at { Err(BrokerError::Overloaded) } else { Ok(()) } };
+        let waiters = join_all((0..300).map(|_| queues.connect(&pod, &file, TIMEOUT, open)));
         let other = async {
             sleep(Duration::from_secs(1)).await;
             let (pod, file) = app("other");
-            lines.pass(&pod, &file, PATIENCE, || async { Ok(()) }).await.expect("nobody is before it");
-            began.elapsed()
+            queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.expect("nobody is before it");
+            start.elapsed()
         };
-        let (waited, other) = tokio::join!(waiting, other);
-        assert!(waited.into_iter().all(|call| call.is_ok()));
-        assert!(other < Duration::from_secs(2) && began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
+        let (results, other) = tokio::join!(waiters, other);
+        assert!(results.into_iter().all(|call| call.is_ok()));
+        assert!(other < Duration::from_secs(2) && start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_app_that_was_stuck_once_is_tried_soon_when_its_queue_is_full_again() {
-        let (lines, (pod, file)) = (Lines::default(), app("busy"));
+    async fn resets_backoff_after_success() {
+        let (queues, (pod, file)) = (BacklogQueues::default(), app("busy"));
         // Somebody calls it all the time, so that its line stays.
-        let _line = lines.line(&pod, &file);
-        let stuck = lines.pass(&pod, &file, PATIENCE, || async { Err::<(), _>(Refusal::Overloaded) });
-        assert_eq!(stuck.await, Err(Refusal::Overloaded));
-        lines.pass(&pod, &file, PATIENCE, || async { Ok(()) }).await.expect("there is room");
-        let began = Instant::now();
-        let opens = began + Duration::from_millis(10);
-        let open = || async { if Instant::now() < opens { Err(Refusal::Overloaded) } else { Ok(()) } };
-        lines.pass(&pod, &file, PATIENCE, open).await.expect("there is room again");
-        assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
+        let _queue = queues.queue(&pod, &file);
+        let stuck = queues.connect(&pod, &file, TIMEOUT, || async { Err::<(), _>(BrokerError::Overloaded) });
+        assert_eq!(stuck.await, Err(BrokerError::Overloaded));
+        queues.connect(&pod, &file, TIMEOUT, || async { Ok(()) }).await.expect("there is room");
+        let start = Instant::now();
+        let accepts_at = start + Duration::from_millis(10);
+        let open = || async { if Instant::now() < accepts_at { Err(BrokerError::Overloaded) } else { Ok(()) } };
+        queues.connect(&pod, &file, TIMEOUT, open).await.expect("there is room again");
+        assert!(start.elapsed() < Duration::from_millis(100), "{:?}", start.elapsed());
     }
 
     #[test]
-    fn an_app_that_is_full_for_long_is_tried_seldom() {
-        let (mut waited, mut tries) = (Duration::ZERO, 0);
-        while waited < PATIENCE {
-            assert!(pause(waited) <= waited.max(PAUSES.0), "room is found soon after it is there");
-            waited += pause(waited);
-            tries += 1;
+    fn backs_off_while_backlog_is_full() {
+        let (mut waited, mut attempts) = (Duration::ZERO, 0);
+        while waited < TIMEOUT {
+            assert!(retry_delay(waited) <= waited.max(RETRY_DELAY_BOUNDS.0), "room is found soon after it is there");
+            waited += retry_delay(waited);
+            attempts += 1;
         }
-        assert!(tries < 30, "{tries}");
+        assert!(attempts < 30, "{attempts}");
     }
 }

@@ -15,51 +15,51 @@ const CONNECT: u8 = 1;
 
 /// What is known of the bytes of a message so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Parsed<T> {
+pub enum ParseStatus<T> {
     /// This many bytes are needed to go on.
-    Needs(usize),
+    Incomplete(usize),
     /// The message is whole.
-    Whole(T),
+    Complete(T),
     /// The message is refused with this reply code.
-    Refused(u8),
+    Rejected(u8),
 }
 
 /// Reads the greeting: whether the client offers to go without authentication, the only method that is served.
 #[must_use]
-pub fn greeting(bytes: &[u8]) -> Parsed<bool> {
-    let [version, count, methods @ ..] = bytes else { return Parsed::Needs(2) };
+pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
+    let [version, count, methods @ ..] = bytes else { return ParseStatus::Incomplete(2) };
     if methods.len() < usize::from(*count) {
-        return Parsed::Needs(2 + usize::from(*count));
+        return ParseStatus::Incomplete(2 + usize::from(*count));
     }
-    Parsed::Whole(*version == VERSION && methods[..usize::from(*count)].contains(&NO_AUTHENTICATION))
+    ParseStatus::Complete(*version == VERSION && methods[..usize::from(*count)].contains(&NO_AUTHENTICATION))
 }
 
 /// The request: host and port to connect to. The host is not checked yet.
 #[must_use]
-pub fn request(bytes: &[u8]) -> Parsed<(String, u16)> {
-    let [version, command, reserved, kind, address @ ..] = bytes else { return Parsed::Needs(4) };
+pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
+    let [version, command, reserved, kind, address @ ..] = bytes else { return ParseStatus::Incomplete(4) };
     if *version != VERSION || *reserved != 0 {
-        return Parsed::Refused(GENERAL_FAILURE);
+        return ParseStatus::Rejected(GENERAL_FAILURE);
     }
-    let (at, len) = match (kind, address.first()) {
+    let (offset, len) = match (kind, address.first()) {
         (1, _) => (4, 4),
         (4, _) => (4, 16),
-        (3, None) => return Parsed::Needs(5),
+        (3, None) => return ParseStatus::Incomplete(5),
         (3, Some(len)) => (5, usize::from(*len)),
-        _ => return Parsed::Refused(ADDRESS_TYPE_NOT_SUPPORTED),
+        _ => return ParseStatus::Rejected(ADDRESS_TYPE_NOT_SUPPORTED),
     };
-    let Some(&[high, low]) = bytes.get(at + len..at + len + 2) else { return Parsed::Needs(at + len + 2) };
+    let Some(&[high, low]) = bytes.get(offset + len..offset + len + 2) else { return ParseStatus::Incomplete(offset + len + 2) };
     // Only now: what is refused in the middle of a message leaves the rest unread, and that resets the connection.
     if *command != CONNECT {
-        return Parsed::Refused(COMMAND_NOT_SUPPORTED);
+        return ParseStatus::Rejected(COMMAND_NOT_SUPPORTED);
     }
-    match (host(*kind, &bytes[at..at + len]), u16::from_be_bytes([high, low])) {
-        (Some(host), port @ 1..) => Parsed::Whole((host, port)),
-        _ => Parsed::Refused(GENERAL_FAILURE),
+    match (decode_host(*kind, &bytes[offset..offset + len]), u16::from_be_bytes([high, low])) {
+        (Some(host), port @ 1..) => ParseStatus::Complete((host, port)),
+        _ => ParseStatus::Rejected(GENERAL_FAILURE),
     }
 }
 
-fn host(kind: u8, bytes: &[u8]) -> Option<String> {
+fn decode_host(kind: u8, bytes: &[u8]) -> Option<String> {
     Some(match kind {
         1 => Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?).to_string(),
         4 => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string(),
@@ -74,34 +74,34 @@ mod tests {
     use super::*;
 
     /// What is known once nothing more is needed, and of how many bytes.
-    fn read<T>(parse: impl Fn(&[u8]) -> Parsed<T>, bytes: &[u8]) -> Option<(usize, Parsed<T>)> {
+    fn drive<T>(parse: impl Fn(&[u8]) -> ParseStatus<T>, bytes: &[u8]) -> Option<(usize, ParseStatus<T>)> {
         let mut len = 0;
         loop {
             match parse(bytes.get(..len)?) {
-                Parsed::Needs(more) => {
-                    assert!(more > len, "asks for {more} with {len}");
-                    len = more;
+                ParseStatus::Incomplete(needed) => {
+                    assert!(needed > len, "asks for {needed} with {len}");
+                    len = needed;
                 }
-                known => return Some((len, known)),
+                result => return Some((len, result)),
             }
         }
     }
 
     #[test]
-    fn each_kind_of_address_is_read_to_its_end_and_no_further() {
+    fn consumes_exactly_one_message() {
         let v4 = [5, 1, 0, 1, 203, 0, 113, 9, 1, 187, 9, 9];
-        assert_eq!(read(request, &v4), Some((10, Parsed::Whole(("203.0.113.9".to_owned(), 443)))));
+        assert_eq!(drive(parse_request, &v4), Some((10, ParseStatus::Complete(("203.0.113.9".to_owned(), 443)))));
         let name = [&[5, 1, 0, 3, 6][..], b"a.test", &[0, 80], b"GET"].concat();
-        assert_eq!(read(request, &name), Some((13, Parsed::Whole(("a.test".to_owned(), 80)))));
+        assert_eq!(drive(parse_request, &name), Some((13, ParseStatus::Complete(("a.test".to_owned(), 80)))));
         let v6 = [&[5, 1, 0, 4][..], &Ipv6Addr::LOCALHOST.octets(), &[0, 80]].concat();
-        assert_eq!(read(request, &v6), Some((22, Parsed::Whole(("::1".to_owned(), 80)))));
-        assert_eq!(read(request, &v6[..21]), None);
-        assert_eq!(read(greeting, &[5, 2, 1, 0, 5]), Some((4, Parsed::Whole(true))));
-        assert_eq!(read(greeting, &[5, 0, 5]), Some((2, Parsed::Whole(false))));
+        assert_eq!(drive(parse_request, &v6), Some((22, ParseStatus::Complete(("::1".to_owned(), 80)))));
+        assert_eq!(drive(parse_request, &v6[..21]), None);
+        assert_eq!(drive(parse_greeting, &[5, 2, 1, 0, 5]), Some((4, ParseStatus::Complete(true))));
+        assert_eq!(drive(parse_greeting, &[5, 0, 5]), Some((2, ParseStatus::Complete(false))));
     }
 
     #[test]
-    fn what_is_not_served_is_refused_by_its_code() {
+    fn rejects_unsupported_requests() {
         for (bytes, code) in [
             (&[4, 1, 0, 1][..], GENERAL_FAILURE),
             (&[5, 1, 1, 1], GENERAL_FAILURE),
@@ -110,20 +110,20 @@ mod tests {
             (&[5, 1, 0, 1, 1, 1, 1, 1, 0, 0], GENERAL_FAILURE),
             (&[5, 1, 0, 3, 1, 0xff, 0, 80], GENERAL_FAILURE),
         ] {
-            assert_eq!(read(request, bytes), Some((bytes.len(), Parsed::Refused(code))), "{bytes:?}");
+            assert_eq!(drive(parse_request, bytes), Some((bytes.len(), ParseStatus::Rejected(code))), "{bytes:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn fuzz_smoke_more_bytes_never_change_what_a_request_is(mut bytes in prop::collection::vec(any::<u8>(), 0..300), starts in any::<bool>()) {
-            if starts && bytes.len() > 4 {
+        fn fuzz_smoke_ignores_trailing_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..300), valid_prefix in any::<bool>()) {
+            if valid_prefix && bytes.len() > 4 {
                 bytes[..3].copy_from_slice(&[VERSION, CONNECT, 0]);
                 bytes[3] = [1, 3, 4][usize::from(bytes[3]) % 3];
             }
-            if let Some((len, known)) = read(request, &bytes) {
-                prop_assert_eq!(request(&bytes), known.clone());
-                if let Parsed::Whole((_, port)) = known {
+            if let Some((len, result)) = drive(parse_request, &bytes) {
+                prop_assert_eq!(parse_request(&bytes), result.clone());
+                if let ParseStatus::Complete((_, port)) = result {
                     prop_assert_eq!(&bytes[len - 2..len], &port.to_be_bytes()[..]);
                 }
             }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::recent::identify_recent;
-use super::{HandshakeFailure, PeerIdentity, TrustCell};
-use crate::identity::Usage;
+use super::recent::identify_cached;
+use super::{HandshakeError, PeerIdentity, TrustCell};
+use crate::identity::CertUsage;
 
 /// A callee, as its handshake has shown it.
 pub struct Callee {
@@ -19,17 +19,17 @@ impl Callee {
     ///
     /// # Errors
     /// When the roots have changed since, and no longer vouch for it.
-    pub fn identified(chain: &[CertificateDer<'_>], trust: &Arc<TrustCell>) -> Result<Arc<Self>, HandshakeFailure> {
-        let (leaf, intermediates) = chain.split_first().ok_or(HandshakeFailure::Protocol)?;
-        let identity = identify_recent(leaf, intermediates, &trust.load_full(), Usage::Server, UnixTime::now());
-        let identity = identity.map_err(|error| HandshakeFailure::from(&error))?;
+    pub fn from_chain(chain: &[CertificateDer<'_>], trust: &Arc<TrustCell>) -> Result<Arc<Self>, HandshakeError> {
+        let (leaf, intermediates) = chain.split_first().ok_or(HandshakeError::Protocol)?;
+        let identity = identify_cached(leaf, intermediates, &trust.load_full(), CertUsage::Server, UnixTime::now());
+        let identity = identity.map_err(|error| HandshakeError::from(&error))?;
         Ok(Arc::new(Self { identity, trust: Arc::clone(trust) }))
     }
 
     /// Whether nobody vouches for it any more. That its certificate has ended is no reason: the next handshake asks for a valid one.
     #[must_use]
     pub fn is_distrusted(&self) -> bool {
-        self.trust.confirm(&self.identity, Usage::Server).is_err()
+        self.trust.reverify(&self.identity, CertUsage::Server).is_err()
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use nova_daemon::causes;
-use nova_daemon::file_watch::{Versions, versions};
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::{FileVersions, versions};
+use nova_daemon::part::Component;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -37,7 +37,7 @@ impl CertificateCell {
     }
 }
 
-impl Part for CertificateCell {
+impl Component for CertificateCell {
     fn name(&self) -> String {
         format!("certificate {}", self.config.name)
     }
@@ -48,13 +48,13 @@ impl Part for CertificateCell {
         expired.then(warning).into_iter().collect()
     }
 
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         versions([self.config.chain.clone(), self.config.key.clone()])
     }
 
     fn reload(&self) -> Result<(), String> {
-        let read = self.read(SystemTime::now());
-        let new = read.map_err(|error| format!("the old pair stays in force: {}", causes::on_one_line(&error)))?;
+        let result = self.read(SystemTime::now());
+        let new = result.map_err(|error| format!("the old pair stays in force: {}", causes::format_error_chain(&error)))?;
         self.current.store(Arc::new(new));
         Ok(())
     }

@@ -10,11 +10,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 
-use super::failure::{WrongPeer, other, to_rustls};
-use super::recent::identify_recent;
+use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
+use super::recent::identify_cached;
 use super::web::web_roots;
-use super::{SvidCell, TrustCell, VERSIONS, VERSIONS_WITH_1_2, Versions, alpn_protocols, provider};
-use crate::identity::{HostRoots, RootSet, Usage, verify_host};
+use super::{SvidCell, TrustCell, TLS13_ONLY, TLS12_AND_TLS13, TlsVersions, alpn_protocols, provider};
+use crate::identity::{HostRoots, RootSet, CertUsage, verify_host};
 
 /// The configuration for connections to one workload: the server must be exactly `expected` by our own bundle.
 ///
@@ -31,7 +31,7 @@ pub fn client_config_for_workload(
 ) -> Result<Arc<ClientConfig>, Error> {
     let verifier = WorkloadVerifier { svid: Arc::clone(&svid), trust, expected };
     let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(VERSIONS)?
+        .with_protocol_versions(TLS13_ONLY)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(svid);
@@ -59,7 +59,7 @@ pub enum ExternalRoots {
 pub fn client_config_for_external(
     roots: &ExternalRoots,
     alpn: &[&[u8]],
-    versions: Versions,
+    versions: TlsVersions,
 ) -> Result<Arc<ClientConfig>, Error> {
     let has_roots = match roots {
         ExternalRoots::Web => !web_roots().is_empty(),
@@ -70,8 +70,8 @@ pub fn client_config_for_external(
     }
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(match versions {
-            Versions::Tls13 => VERSIONS,
-            Versions::Tls12Too => VERSIONS_WITH_1_2,
+            TlsVersions::Tls13 => TLS13_ONLY,
+            TlsVersions::Tls12And13 => TLS12_AND_TLS13,
         })?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(HostVerifier(roots.clone())))
@@ -100,12 +100,12 @@ impl ServerCertVerifier for WorkloadVerifier {
     ) -> Result<ServerCertVerified, Error> {
         // rustls would go on without a client certificate; a caller without an SVID must not call at all.
         if self.svid.current().is_none() {
-            return Err(other(WrongPeer::NoSvid));
+            return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
         let peer =
-            identify_recent(leaf, intermediates, &self.trust.load_full(), Usage::Server, now).map_err(to_rustls)?;
+            identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
         if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
-            return Err(other(WrongPeer::Unexpected { found: peer.label(), expected: self.expected.clone() }));
+            return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found: peer.label(), expected: self.expected.clone() }));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -182,15 +182,15 @@ impl ServerCertVerifier for HostVerifier {
 
 /// Checks the name and validity period of a server certificate that is itself the configured CA, as for a self-signed server.
 fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
-    let (_, fields) = x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    let validity = fields.validity().not_before.timestamp()..=fields.validity().not_after.timestamp();
+    let (_, cert) = x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    let validity = cert.validity().not_before.timestamp()..=cert.validity().not_after.timestamp();
     if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
         return Err(CertificateError::Expired.into());
     }
     // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.
-    let mut common_names = fields.subject().iter_common_name().filter_map(|common| common.as_str().ok());
-    let has_no_alternative = matches!(fields.subject_alternative_name(), Ok(None));
-    if !(has_no_alternative && common_names.any(|common| common.eq_ignore_ascii_case(&name.to_str()))) {
+    let mut common_names = cert.subject().iter_common_name().filter_map(|cn| cn.as_str().ok());
+    let has_no_san = matches!(cert.subject_alternative_name(), Ok(None));
+    if !(has_no_san && common_names.any(|cn| cn.eq_ignore_ascii_case(&name.to_str()))) {
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
     }
     Ok(ServerCertVerified::assertion())

@@ -12,7 +12,7 @@ use crate::reason::Reason;
 /// Why there is no TLS connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{}", self.as_str())]
-pub enum HandshakeFailure {
+pub enum HandshakeError {
     /// The client sent no certificate.
     NoClientCert,
     /// No CA that we trust signed the peer's certificate.
@@ -40,7 +40,7 @@ pub enum HandshakeFailure {
     /// The server is a workload of ours, but another one.
     WrongIdentity,
     /// The peer refused our certificate.
-    RefusedByPeer,
+    RejectedByPeer,
     /// We have no valid SVID to present.
     NoSvid,
     /// The handshake was not correct TLS 1.3.
@@ -51,7 +51,7 @@ pub enum HandshakeFailure {
     Closed,
 }
 
-impl HandshakeFailure {
+impl HandshakeError {
     /// The label for records and metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -69,7 +69,7 @@ impl HandshakeFailure {
             Self::ExtendedKeyUsage => "extended_key_usage",
             Self::CaConstraint => "ca_constraint",
             Self::WrongIdentity => "wrong_identity",
-            Self::RefusedByPeer => "refused_by_peer",
+            Self::RejectedByPeer => "refused_by_peer",
             Self::NoSvid => "no_svid",
             Self::Protocol => "protocol",
             Self::Timeout => "timeout",
@@ -86,7 +86,7 @@ impl HandshakeFailure {
             Self::PeerExpired => Reason::PeerExpired,
             Self::PeerRevoked => Reason::PeerRevoked,
             Self::Timeout => Reason::HandshakeTimeout,
-            Self::RefusedByPeer | Self::NoSvid | Self::Protocol | Self::Closed => Reason::HandshakeFailed,
+            Self::RejectedByPeer | Self::NoSvid | Self::Protocol | Self::Closed => Reason::HandshakeFailed,
             Self::UnknownIssuer
             | Self::PeerUntrusted
             | Self::RevocationUnknown
@@ -102,7 +102,7 @@ impl HandshakeFailure {
 
     /// Whether we refused the peer's certificate.
     #[must_use]
-    pub fn is_about_certificate(self) -> bool {
+    pub fn is_certificate_error(self) -> bool {
         matches!(
             self.reason(),
             Reason::NoClientCert | Reason::PeerExpired | Reason::PeerRevoked | Reason::PeerUntrusted
@@ -123,7 +123,7 @@ impl HandshakeFailure {
     }
 }
 
-impl From<&Error> for HandshakeFailure {
+impl From<&Error> for HandshakeError {
     fn from(error: &Error) -> Self {
         match error {
             Error::NoCertificatesPresented => Self::NoClientCert,
@@ -136,7 +136,7 @@ impl From<&Error> for HandshakeFailure {
     }
 }
 
-impl From<&IdentifyError> for HandshakeFailure {
+impl From<&IdentifyError> for HandshakeError {
     fn from(error: &IdentifyError) -> Self {
         match error {
             IdentifyError::Leaf(LeafError::IsCa) => Self::CaAsLeaf,
@@ -162,11 +162,11 @@ impl From<&IdentifyError> for HandshakeFailure {
 
 /// Why our client refuses a server whose identity is known, or does not call it.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum WrongPeer {
+pub(super) enum WorkloadVerifyError {
     #[error("there is no valid SVID to call with")]
     NoSvid,
     #[error("the server is {found} and not {expected}")]
-    Unexpected { found: String, expected: SpiffeId },
+    UnexpectedIdentity { found: String, expected: SpiffeId },
 }
 
 /// For rustls, which picks the alert from the kind: the common ones get their own, everything else `certificate_unknown`.
@@ -176,45 +176,45 @@ pub(super) fn to_rustls(error: IdentifyError) -> Error {
         IdentifyError::Expired => CertificateError::Expired.into(),
         IdentifyError::NotYetValid => CertificateError::NotValidYet.into(),
         IdentifyError::Revoked => CertificateError::Revoked.into(),
-        error => other(error),
+        error => other_certificate_error(error),
     }
 }
 
-pub(super) fn other(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(super) fn other_certificate_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-fn from_certificate_error(error: &CertificateError) -> HandshakeFailure {
+fn from_certificate_error(error: &CertificateError) -> HandshakeError {
     match error {
-        CertificateError::UnknownIssuer => HandshakeFailure::UnknownIssuer,
+        CertificateError::UnknownIssuer => HandshakeError::UnknownIssuer,
         CertificateError::Expired
         | CertificateError::ExpiredContext { .. }
         | CertificateError::NotValidYet
-        | CertificateError::NotValidYetContext { .. } => HandshakeFailure::PeerExpired,
-        CertificateError::Revoked => HandshakeFailure::PeerRevoked,
+        | CertificateError::NotValidYetContext { .. } => HandshakeError::PeerExpired,
+        CertificateError::Revoked => HandshakeError::PeerRevoked,
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            HandshakeFailure::ExtendedKeyUsage
+            HandshakeError::ExtendedKeyUsage
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            HandshakeFailure::WrongIdentity
+            HandshakeError::WrongIdentity
         }
         CertificateError::Other(OtherError(inner)) => {
             if let Some(error) = inner.downcast_ref::<IdentifyError>() {
-                return HandshakeFailure::from(error);
+                return HandshakeError::from(error);
             }
-            match inner.downcast_ref::<WrongPeer>() {
-                Some(WrongPeer::NoSvid) => HandshakeFailure::NoSvid,
-                Some(WrongPeer::Unexpected { .. }) => HandshakeFailure::WrongIdentity,
-                None => HandshakeFailure::PeerUntrusted,
+            match inner.downcast_ref::<WorkloadVerifyError>() {
+                Some(WorkloadVerifyError::NoSvid) => HandshakeError::NoSvid,
+                Some(WorkloadVerifyError::UnexpectedIdentity { .. }) => HandshakeError::WrongIdentity,
+                None => HandshakeError::PeerUntrusted,
             }
         }
-        _ => HandshakeFailure::PeerUntrusted,
+        _ => HandshakeError::PeerUntrusted,
     }
 }
 
-fn from_alert(alert: AlertDescription) -> HandshakeFailure {
+fn from_alert(alert: AlertDescription) -> HandshakeError {
     match alert {
-        AlertDescription::CloseNotify | AlertDescription::UserCanceled => HandshakeFailure::Closed,
+        AlertDescription::CloseNotify | AlertDescription::UserCanceled => HandshakeError::Closed,
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
@@ -222,7 +222,7 @@ fn from_alert(alert: AlertDescription) -> HandshakeFailure {
         | AlertDescription::CertificateUnknown
         | AlertDescription::CertificateRequired
         | AlertDescription::UnknownCA
-        | AlertDescription::AccessDenied => HandshakeFailure::RefusedByPeer,
-        _ => HandshakeFailure::Protocol,
+        | AlertDescription::AccessDenied => HandshakeError::RejectedByPeer,
+        _ => HandshakeError::Protocol,
     }
 }

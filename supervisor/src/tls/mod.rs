@@ -29,19 +29,19 @@ use rustls::crypto::CryptoProvider;
 pub use self::callee::{Callee, until_distrusted};
 pub use self::certificates::{CertificateCell, Certificates};
 pub use self::client::{ExternalRoots, client_config_for_external, client_config_for_workload};
-pub use self::failure::HandshakeFailure;
-pub use self::leaves::Leaves;
-pub use self::peer_verifier::{PEER_GRACE, PeerVerifier, peer_identity};
-pub use self::server::{Clients, Versions, port_config, quickack, server_config};
+pub use self::failure::HandshakeError;
+pub use self::leaves::LeafCache;
+pub use self::peer_verifier::{DEFAULT_PEER_GRACE, PeerVerifier, peer_identity};
+pub use self::server::{ClientAuth, TlsVersions, port_config, quickack, server_config};
 pub use self::svid_cell::SvidCell;
 pub use self::trust_cell::TrustCell;
 pub use self::web::web_roots_warning;
 pub use crate::identity::PeerIdentity;
 
 /// TLS versions by default, and always between workloads.
-static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
+static TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 /// TLS versions towards hosts outside, and on ports that ask for them.
-static VERSIONS_WITH_1_2: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
+static TLS12_AND_TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
 
 /// ALPN name of HTTP/2.
 pub const ALPN_HTTP2: &[u8] = b"h2";

@@ -10,9 +10,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConnection, SignatureScheme};
 
 use super::failure::to_rustls;
-use super::recent::identify_recent;
-use super::{HandshakeFailure, PeerIdentity, TrustCell, provider};
-use crate::identity::Usage;
+use super::recent::identify_cached;
+use super::{HandshakeError, PeerIdentity, TrustCell, provider};
+use crate::identity::CertUsage;
 
 /// Accepts exactly the clients that [`identify`](crate::identity::identify) can name, by the bundles in force at that moment.
 #[derive(Debug)]
@@ -22,13 +22,13 @@ pub struct PeerVerifier {
 }
 
 /// How long a connection may go on after its peer's certificate has ended, unless the configuration says otherwise.
-pub const PEER_GRACE: Duration = Duration::from_secs(60);
+pub const DEFAULT_PEER_GRACE: Duration = Duration::from_secs(60);
 
 impl PeerVerifier {
     /// A verifier that follows `trust`.
     #[must_use]
     pub fn new(trust: Arc<TrustCell>) -> Arc<Self> {
-        Self::with_grace(trust, PEER_GRACE)
+        Self::with_grace(trust, DEFAULT_PEER_GRACE)
     }
 
     /// The same, where a connection may go on for `grace` after its peer's certificate has ended.
@@ -47,8 +47,8 @@ impl PeerVerifier {
     ///
     /// # Errors
     /// Why it has no identity any more, or another one.
-    pub fn confirm(&self, peer: &PeerIdentity) -> Result<(), HandshakeFailure> {
-        self.trust.confirm(peer, Usage::Client)
+    pub fn reverify(&self, peer: &PeerIdentity) -> Result<(), HandshakeError> {
+        self.trust.reverify(peer, CertUsage::Client)
     }
 
     /// The bundles it follows.
@@ -63,7 +63,7 @@ impl PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<PeerIdentity, crate::identity::IdentifyError> {
-        identify_recent(leaf, intermediates, &self.trust.load_full(), Usage::Client, now)
+        identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Client, now)
     }
 }
 
@@ -71,13 +71,13 @@ impl PeerVerifier {
 ///
 /// # Errors
 /// When the handshake is not finished, or the roots have changed and no longer vouch for the client.
-pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> Result<PeerIdentity, HandshakeFailure> {
+pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> Result<PeerIdentity, HandshakeError> {
     if connection.is_handshaking() {
-        return Err(HandshakeFailure::Protocol);
+        return Err(HandshakeError::Protocol);
     }
     let chain = connection.peer_certificates().unwrap_or_default();
-    let (leaf, intermediates) = chain.split_first().ok_or(HandshakeFailure::NoClientCert)?;
-    verifier.identify(leaf, intermediates, UnixTime::now()).map_err(|error| HandshakeFailure::from(&error))
+    let (leaf, intermediates) = chain.split_first().ok_or(HandshakeError::NoClientCert)?;
+    verifier.identify(leaf, intermediates, UnixTime::now()).map_err(|error| HandshakeError::from(&error))
 }
 
 impl ClientCertVerifier for PeerVerifier {

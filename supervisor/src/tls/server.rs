@@ -7,24 +7,24 @@ use std::sync::Arc;
 use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
 
-use super::{PeerVerifier, SvidCell, VERSIONS, VERSIONS_WITH_1_2, alpn_protocols, provider};
+use super::{PeerVerifier, SvidCell, TLS13_ONLY, TLS12_AND_TLS13, alpn_protocols, provider};
 
 /// What is asked of clients.
 #[derive(Debug, Clone)]
-pub enum Clients {
+pub enum ClientAuth {
     /// A certificate, always.
-    Verified(Arc<PeerVerifier>),
+    Required(Arc<PeerVerifier>),
     /// No certificate: something else says who they are, or nothing does.
     Anonymous,
 }
 
 /// Which versions are spoken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Versions {
+pub enum TlsVersions {
     /// 1.3.
     Tls13,
     /// 1.2 as well: ECDHE with AEAD suites only, since the library has no others. No renegotiation, no tickets.
-    Tls12Too,
+    Tls12And13,
 }
 
 /// The configuration of an endpoint's mtls ports: TLS 1.3, a client certificate always, no resumption of any kind.
@@ -38,7 +38,7 @@ pub fn server_config(
     verifier: Arc<PeerVerifier>,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    port_config(svid, Clients::Verified(verifier), Versions::Tls13, alpn)
+    port_config(svid, ClientAuth::Required(verifier), TlsVersions::Tls13, alpn)
 }
 
 /// The configuration of any port that terminates TLS: what it presents, what it asks for, what it speaks.
@@ -47,18 +47,18 @@ pub fn server_config(
 /// Only if the crypto provider lacks a version.
 pub fn port_config(
     certificate: Arc<dyn ResolvesServerCert>,
-    clients: Clients,
-    versions: Versions,
+    client_auth: ClientAuth,
+    versions: TlsVersions,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
     let versions = match versions {
-        Versions::Tls13 => VERSIONS,
-        Versions::Tls12Too => VERSIONS_WITH_1_2,
+        TlsVersions::Tls13 => TLS13_ONLY,
+        TlsVersions::Tls12And13 => TLS12_AND_TLS13,
     };
     let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions)?;
-    let builder = match clients {
-        Clients::Verified(verifier) => builder.with_client_cert_verifier(verifier),
-        Clients::Anonymous => builder.with_no_client_auth(),
+    let builder = match client_auth {
+        ClientAuth::Required(verifier) => builder.with_client_cert_verifier(verifier),
+        ClientAuth::Anonymous => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(certificate);
     config.alpn_protocols = alpn_protocols(alpn);

@@ -41,7 +41,7 @@ impl SvidCell {
 
     /// Seconds until the SVID ends; `None` without one, 0 when its time is over.
     #[must_use]
-    pub fn seconds_left(&self, now: SystemTime) -> Option<u64> {
+    pub fn ttl_secs(&self, now: SystemTime) -> Option<u64> {
         let svid = self.0.load();
         svid.as_ref().map(|svid| svid.not_after.duration_since(now).unwrap_or_default().as_secs())
     }

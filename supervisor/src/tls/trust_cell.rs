@@ -8,9 +8,9 @@ use arc_swap::ArcSwap;
 use rustls::pki_types::UnixTime;
 use tokio::sync::watch;
 
-use super::failure::HandshakeFailure;
-use super::recent::identify_recent;
-use crate::identity::{IdentifyError, PeerIdentity, TrustBundles, Usage, identify_again};
+use super::failure::HandshakeError;
+use super::recent::identify_cached;
+use crate::identity::{IdentifyError, PeerIdentity, TrustBundles, CertUsage, reidentify};
 
 /// The trust bundles in force.
 pub struct TrustCell {
@@ -43,20 +43,20 @@ impl TrustCell {
 
     /// Whether the bundles in force still give `peer` the same identity, whatever the clock says of its chain: an ended certificate would
     /// be refused for that alone, and hide that nobody vouches for the peer any more.
-    pub(super) fn confirm(&self, peer: &PeerIdentity, usage: Usage) -> Result<(), HandshakeFailure> {
-        let (leaf, intermediates) = peer.chain.split_first().ok_or(HandshakeFailure::NoClientCert)?;
-        let (bundles, time) = (self.load_full(), UnixTime::now());
-        let now = match identify_recent(leaf, intermediates, &bundles, usage, time) {
-            Err(IdentifyError::Expired | IdentifyError::NotYetValid) => identify_again(peer, &bundles, usage, time),
-            now => now,
+    pub(super) fn reverify(&self, peer: &PeerIdentity, usage: CertUsage) -> Result<(), HandshakeError> {
+        let (leaf, intermediates) = peer.chain.split_first().ok_or(HandshakeError::NoClientCert)?;
+        let (bundles, now) = (self.load_full(), UnixTime::now());
+        let current = match identify_cached(leaf, intermediates, &bundles, usage, now) {
+            Err(IdentifyError::Expired | IdentifyError::NotYetValid) => reidentify(peer, &bundles, usage, now),
+            result => result,
         };
-        let now = now.map_err(|error| match HandshakeFailure::from(&error) {
+        let current = current.map_err(|error| match HandshakeError::from(&error) {
             // What vouched for the peer was valid when it came, so this is about a certificate that never did.
-            HandshakeFailure::PeerExpired => HandshakeFailure::UnknownIssuer,
-            failure => failure,
+            HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
+            other => other,
         })?;
-        let same = now.spiffe_id == peer.spiffe_id && now.ca == peer.ca;
-        if same { Ok(()) } else { Err(HandshakeFailure::PeerUntrusted) }
+        let is_same = current.spiffe_id == peer.spiffe_id && current.ca == peer.ca;
+        if is_same { Ok(()) } else { Err(HandshakeError::PeerUntrusted) }
     }
 
     /// Grows whenever other bundles come into force.

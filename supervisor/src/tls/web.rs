@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use rustls::RootCertStore;
 
-static WEB: LazyLock<WebRoots> = LazyLock::new(WebRoots::load);
+static WEB_ROOTS: LazyLock<WebRoots> = LazyLock::new(WebRoots::load);
 
 /// The CAs for hosts outside whose rule names none.
 struct WebRoots {
@@ -15,11 +15,11 @@ struct WebRoots {
 /// What an operator should know of the system's CAs. The first call reads them.
 #[must_use]
 pub fn web_roots_warning() -> Option<&'static str> {
-    WEB.warning
+    WEB_ROOTS.warning
 }
 
 pub(super) fn web_roots() -> &'static RootCertStore {
-    &WEB.store
+    &WEB_ROOTS.store
 }
 
 impl WebRoots {

@@ -3,17 +3,17 @@
 use std::fs;
 use std::process::Command;
 
-use nova_testkit::{A, HTTPS, Node, Plan, is, read_request, until};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, has_fields, read_request, wait_until};
 use serde_json::{Value, json};
 
 /// A node whose log is in a folder of its own, where others may put it away.
-fn node() -> Node {
+fn start_node() -> Node {
     let prepare = |dir: &std::path::Path, _: &nova_supervisor::identity::DevCa| {
         fs::create_dir(dir.join("logs")).expect("a folder");
         std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).expect("a link");
     };
-    let node = Node::with(Plan { prepare, ..Plan::default() });
-    node.guest(A).serve(|mut link, _| {
+    let node = Node::start_with(NodeOptions { prepare, ..NodeOptions::default() });
+    node.guest(POD_A).serve(|mut link, _| {
         while read_request(&mut link).is_ok() {
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
@@ -22,14 +22,14 @@ fn node() -> Node {
 }
 
 fn get(node: &Node, n: usize) -> u16 {
-    let mut caller = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    caller.ask(format!("GET /v1/orders/{n} HTTP/1.1\r\nHost: a\r\n\r\n")).status
+    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    client.round_trip(format!("GET /v1/orders/{n} HTTP/1.1\r\nHost: a\r\n\r\n")).status
 }
 
-fn lines(node: &Node, name: &str) -> Vec<Value> {
+fn read_records(node: &Node, name: &str) -> Vec<Value> {
     let mut text = String::new();
     // One may be on its way into the file.
-    until(&format!("{name} does not end in half a line"), || {
+    wait_until(&format!("{name} does not end in half a line"), || {
         text = fs::read_to_string(node.dir.path().join("logs").join(name)).unwrap_or_default();
         text.is_empty() || text.ends_with('\n')
     });
@@ -37,12 +37,12 @@ fn lines(node: &Node, name: &str) -> Vec<Value> {
 }
 
 fn ready(node: &Node) -> Value {
-    node.ask(&json!({"op": "ready"})).expect("an answer")
+    node.admin(&json!({"op": "ready"})).expect("an answer")
 }
 
 #[test]
-fn a_log_that_is_moved_away_loses_no_line_and_goes_on_in_a_new_file() {
-    let node = node();
+fn rotation_loses_no_records() {
+    let node = start_node();
     let logs = node.dir.path().join("logs");
     for round in 0..4 {
         for n in 0..5 {
@@ -50,48 +50,48 @@ fn a_log_that_is_moved_away_loses_no_line_and_goes_on_in_a_new_file() {
         }
         fs::rename(logs.join("audit.jsonl"), logs.join(format!("audit.{round}"))).expect("moved");
         // With nothing to write, too, there is soon a new one.
-        until("there is a new file", || logs.join("audit.jsonl").exists());
+        wait_until("there is a new file", || logs.join("audit.jsonl").exists());
     }
     assert_eq!(ready(&node)["ready"], true);
-    drop(node.call(Some(&node.svid("b")), HTTPS));
-    let all = || (0..4).map(|round| format!("audit.{round}")).chain(["audit.jsonl".to_owned()]);
-    let asked = |n: usize| {
+    drop(node.connect_mtls(Some(&node.svid("b")), HTTPS_PORT));
+    let file_names = || (0..4).map(|round| format!("audit.{round}")).chain(["audit.jsonl".to_owned()]);
+    let record_count = |n: usize| {
         let path = format!("/v1/orders/{n}");
-        all().flat_map(|name| lines(&node, &name)).filter(|line| line["path"] == path).count()
+        file_names().flat_map(|name| read_records(&node, &name)).filter(|record| record["path"] == path).count()
     };
-    until("every request has its line", || (0..20).all(|n| asked(n) == 1));
+    wait_until("every request has its line", || (0..20).all(|n| record_count(n) == 1));
 }
 
 #[test]
-fn nothing_is_allowed_while_a_removed_log_cannot_be_made_anew() {
-    let node = node();
+fn fails_closed_while_log_is_missing() {
+    let node = start_node();
     let logs = node.dir.path().join("logs");
     assert_eq!(get(&node, 1), 200);
     // In one step: the log may be made anew at any time.
     let removed = node.dir.path().join("removed");
     fs::rename(&logs, &removed).and_then(|()| fs::remove_dir_all(&removed)).expect("removed");
-    until("the node is not ready", || ready(&node)["ready"] == false);
-    let check = ready(&node)["checks"].to_string();
-    assert!(check.contains("No such file") && check.contains("audit log cannot be written"), "{check}");
-    let refused = node.call(Some(&node.svid("x")), HTTPS).map_or(true, |mut caller| caller.is_closed());
-    assert!(refused, "a call without a record");
+    wait_until("the node is not ready", || ready(&node)["ready"] == false);
+    let checks = ready(&node)["checks"].to_string();
+    assert!(checks.contains("No such file") && checks.contains("audit log cannot be written"), "{checks}");
+    let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
+    assert!(denied, "a call without a record");
     fs::create_dir(&logs).expect("made");
-    until("the node is ready", || ready(&node)["ready"] == true);
+    wait_until("the node is ready", || ready(&node)["ready"] == true);
     assert_eq!(get(&node, 2), 200);
-    until("what was refused meanwhile is recorded", || {
-        let lines = lines(&node, "audit.jsonl");
-        let is_there = |fields: &[(&str, &str)]| lines.iter().any(|line| is(line, fields));
-        is_there(&[("reason", "audit_unavailable")]) && is_there(&[("path", "/v1/orders/2")])
+    wait_until("what was refused meanwhile is recorded", || {
+        let records = read_records(&node, "audit.jsonl");
+        let has_record = |fields: &[(&str, &str)]| records.iter().any(|record| has_fields(record, fields));
+        has_record(&[("reason", "audit_unavailable")]) && has_record(&[("path", "/v1/orders/2")])
     });
     // Removed with its folder left, it is made anew at once.
     fs::remove_file(logs.join("audit.jsonl")).expect("removed");
-    until("there is a new file", || logs.join("audit.jsonl").exists());
+    wait_until("there is a new file", || logs.join("audit.jsonl").exists());
     assert_eq!(get(&node, 3), 200);
-    until("it has the line", || lines(&node, "audit.jsonl").iter().any(|line| line["path"] == "/v1/orders/3"));
+    wait_until("it has the line", || read_records(&node, "audit.jsonl").iter().any(|record| record["path"] == "/v1/orders/3"));
 }
 
 /// A log on a disk of its own, which is 100 MiB large.
-fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) {
+fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) {
     let logs = dir.join("logs");
     fs::create_dir(&logs).expect("a folder");
     let mounted =
@@ -102,79 +102,79 @@ fn on_a_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) 
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls() {
-    if !nova_testkit::unshared::inside_with_loopback(
-        &a_disk_that_is_nearly_full_takes_the_lines_of_what_is_open_and_no_new_calls,
+fn denies_new_connections_on_low_disk() {
+    if !nova_testkit::unshared::enter_netns_with_loopback(
+        &denies_new_connections_on_low_disk,
     ) {
         return;
     }
-    let mounts = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
-    assert!(mounts.is_ok(), "{mounts:?}");
-    let node = Node::with(Plan { prepare: on_a_small_disk, ..Plan::default() });
-    let go = node.guest(A).serve_in_halves();
-    let mut open = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    open.send("GET /v1/orders/open HTTP/1.1\r\nHost: a\r\n\r\n");
-    nova_testkit::read_head(&mut open).expect("a head");
+    let unshared = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
+    assert!(unshared.is_ok(), "{unshared:?}");
+    let node = Node::start_with(NodeOptions { prepare: mount_small_disk, ..NodeOptions::default() });
+    let release = node.guest(POD_A).serve_split_response();
+    let mut in_flight = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    in_flight.send("GET /v1/orders/open HTTP/1.1\r\nHost: a\r\n\r\n");
+    nova_testkit::read_head(&mut in_flight).expect("a head");
     assert!(ready(&node)["warnings"].to_string().contains("MiB are free on the disk of the audit log"));
-    let filling = node.dir.path().join("logs/other");
-    fs::write(&filling, vec![0; 60 << 20]).expect("written");
-    until("the node is not ready", || ready(&node)["ready"] == false);
-    let check = ready(&node)["checks"].to_string();
-    assert!(check.contains("MiB are free on its disk") && check.contains("free space"), "{check}");
-    let refused = node.call(Some(&node.svid("x")), HTTPS).map_or(true, |mut caller| caller.is_closed());
-    assert!(refused, "a new call");
-    go.send(()).expect("the app waits");
-    let is_there = |fields: &[(&str, &str)]| lines(&node, "audit.jsonl").iter().any(|line| is(line, fields));
-    until("what was open has its line", || is_there(&[("path", "/v1/orders/open"), ("close", "done")]));
-    until("what was refused has its line", || is_there(&[("reason", "audit_unavailable")]));
-    fs::remove_file(filling).expect("removed");
-    until("the node is ready", || ready(&node)["ready"] == true);
+    let filler = node.dir.path().join("logs/other");
+    fs::write(&filler, vec![0; 60 << 20]).expect("written");
+    wait_until("the node is not ready", || ready(&node)["ready"] == false);
+    let checks = ready(&node)["checks"].to_string();
+    assert!(checks.contains("MiB are free on its disk") && checks.contains("free space"), "{checks}");
+    let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
+    assert!(denied, "a new call");
+    release.send(()).expect("the app waits");
+    let has_record = |fields: &[(&str, &str)]| read_records(&node, "audit.jsonl").iter().any(|record| has_fields(record, fields));
+    wait_until("what was open has its line", || has_record(&[("path", "/v1/orders/open"), ("close", "done")]));
+    wait_until("what was refused has its line", || has_record(&[("reason", "audit_unavailable")]));
+    fs::remove_file(filler).expect("removed");
+    wait_until("the node is ready", || ready(&node)["ready"] == true);
 }
 
 #[test]
-fn a_line_that_somebody_changes_is_found_and_a_kill_is_no_change() {
+fn hash_chain_detects_tampering_not_kills() {
     let mut node = Node::start();
     let log = node.dir.path().join("audit.jsonl");
     let denials = || fs::read_to_string(&log).unwrap_or_default().matches("/admin").count();
-    for asked in 1..=3 {
-        node.call(Some(&node.svid("x")), HTTPS).expect("connected").ask("GET /admin HTTP/1.1\r\nHost: a\r\n\r\n");
+    for expected in 1..=3 {
+        node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").round_trip("GET /admin HTTP/1.1\r\nHost: a\r\n\r\n");
         // A denial is told before it is written.
-        until("it has its line", || denials() == asked);
+        wait_until("it has its line", || denials() == expected);
         node.restart();
     }
     node.terminate();
     node.wait_exit();
     let verify = || {
-        let mut command = Command::new(nova_testkit::supervisor());
+        let mut command = Command::new(nova_testkit::supervisor_binary());
         let output = command.args(["audit", "verify"]).arg(&log).output().expect("it runs");
         (output.status.code(), String::from_utf8(output.stdout).expect("UTF-8"))
     };
-    let (code, said) = verify();
-    assert!(code == Some(0) && said.contains("lines follow on each other"), "{said}");
+    let (code, stdout) = verify();
+    assert!(code == Some(0) && stdout.contains("lines follow on each other"), "{stdout}");
     let text = fs::read_to_string(&log).expect("a log");
     fs::write(&log, text.clone() + "{\"kind\":").expect("a torn line");
-    let (code, said) = verify();
-    assert!(code == Some(1) && said.contains("is not covered"), "{said}");
+    let (code, stdout) = verify();
+    assert!(code == Some(1) && stdout.contains("is not covered"), "{stdout}");
     node.restart();
-    until("the restart covers the torn line", || verify().0 == Some(0));
+    wait_until("the restart covers the torn line", || verify().0 == Some(0));
     node.terminate();
     node.wait_exit();
     fs::write(&log, text.split_once('\n').expect("several lines").1).expect("written");
-    let (code, said) = verify();
-    assert_eq!(code, Some(0), "{said}");
-    let known = ["audit", "verify", "--known", said.lines().last().expect("a hash")];
-    let code = |more: &[&str]| {
-        Command::new(nova_testkit::supervisor())
-            .args(known)
-            .args(more)
+    let (code, stdout) = verify();
+    assert_eq!(code, Some(0), "{stdout}");
+    let args = ["audit", "verify", "--known", stdout.lines().last().expect("a hash")];
+    let exit_code_with = |extra_args: &[&str]| {
+        Command::new(nova_testkit::supervisor_binary())
+            .args(args)
+            .args(extra_args)
             .arg(&log)
             .output()
             .expect("it runs")
             .status
             .code()
     };
-    assert_eq!((code(&[]), code(&["--partial"])), (Some(1), Some(0)), "the first line is gone");
+    assert_eq!((exit_code_with(&[]), exit_code_with(&["--partial"])), (Some(1), Some(0)), "the first line is gone");
     fs::write(&log, text.replacen("/admin", "/other", 1)).expect("written");
-    let (code, said) = verify();
-    assert!(code == Some(1) && said.contains("does not follow on"), "{said}");
+    let (code, stdout) = verify();
+    assert!(code == Some(1) && stdout.contains("does not follow on"), "{stdout}");
 }

@@ -6,19 +6,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{A, Node, PATIENCE, Plan, RAW, X, dial, is, until, until_within};
+use nova_testkit::{POD_A, Node, TIMEOUT, NodeOptions, RAW_PORT, POD_X, dial, has_fields, wait_until, wait_until_within};
 
 /// As long as the supervisor needs to ask twice.
-const REFUSES: Duration = Duration::from_secs(1);
+const REFUSE_DURATION: Duration = Duration::from_secs(1);
 
 /// In the place of guest A: its socket refuses, then takes connections and drops them, then belongs to a muxer whose answer
 /// comes in two pieces and to an app that speaks first.
 fn boot_slowly(dir: &Path, _: &DevCa) {
-    let socket = dir.join("guests").join(A).join("v.sock");
+    let socket = dir.join("guests").join(POD_A).join("v.sock");
     std::fs::remove_file(&socket).expect("the emulated guest's");
     drop(UnixListener::bind(&socket).expect("bound"));
     std::thread::spawn(move || {
-        std::thread::sleep(REFUSES);
+        std::thread::sleep(REFUSE_DURATION);
         std::fs::remove_file(&socket).expect("the refusing one");
         let listener = UnixListener::bind(&socket).expect("bound");
         for stream in listener.incoming().take(2).flatten() {
@@ -51,29 +51,29 @@ fn greet(mut stream: UnixStream) -> io::Result<()> {
 }
 
 #[test]
-fn an_endpoint_waits_for_a_machine_that_boots_and_eats_nothing_of_its_app() {
+fn waits_for_boot_and_preserves_greeting() {
     // Waits until service-a serves.
-    let node = Node::with(Plan { prepare: boot_slowly, ..Plan::default() });
-    let mut caller = dial(&node.ip(97), &format!("{}:{RAW}", node.ip(21))).expect("connected");
-    caller.set_read_timeout(Some(PATIENCE)).expect("set");
-    let mut said = [0; 8];
-    caller.read_exact(&mut said).expect("the app's first words");
-    assert_eq!(&said, b"220 hi\r\n");
-    drop(caller);
-    node.audited(1, |line| is(line, &[("kind", "close"), ("workload", "service-a")]));
-    until("nothing is left open", || node.open("service-a") == 0);
+    let node = Node::start_with(NodeOptions { prepare: boot_slowly, ..NodeOptions::default() });
+    let mut client = dial(&node.ip(97), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
+    client.set_read_timeout(Some(TIMEOUT)).expect("set");
+    let mut greeting = [0; 8];
+    client.read_exact(&mut greeting).expect("the app's first words");
+    assert_eq!(&greeting, b"220 hi\r\n");
+    drop(client);
+    node.wait_for_records(1, |record| has_fields(record, &[("kind", "close"), ("workload", "service-a")]));
+    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
 }
 
 #[test]
-fn a_guest_that_never_called_is_warned_of_until_it_calls() {
+fn warns_until_guest_first_connects() {
     let node = Node::start();
-    let silent = || node.warnings().contains(&format!("({X}): its guest has never called this instance"));
+    let has_warning = || node.warnings().contains(&format!("({POD_X}): its guest has never called this instance"));
     // A guest has half a minute to find an instance.
-    until_within(PATIENCE + Duration::from_secs(60), "an operator is told", silent);
-    let lacks = || node.endpoint("x").expect("there")["lacks"].to_string();
-    assert_eq!(lacks(), r#"["guest"]"#);
-    let mut link = node.proxy(X);
+    wait_until_within(TIMEOUT + Duration::from_secs(60), "an operator is told", has_warning);
+    let missing = || node.endpoint("x").expect("there")["lacks"].to_string();
+    assert_eq!(missing(), r#"["guest"]"#);
+    let mut link = node.connect_proxy(POD_X);
     link.send("GET http://nowhere.test/ HTTP/1.1\r\nHost: a\r\n\r\n");
-    until("it has called", || !silent());
-    assert_eq!(lacks(), "[]");
+    wait_until("it has called", || !has_warning());
+    assert_eq!(missing(), "[]");
 }

@@ -3,17 +3,17 @@
 use std::io::{Read, Write};
 
 use base64::Engine as _;
-use nova_testkit::secure::{Host, Leaf, dns};
+use nova_testkit::secure::{TlsUpstream, LeafCert, dns};
 use nova_testkit::{
-    A, HTTPS, Node, Plan, Upstream, X, header, is, issue, read_answer, read_head, read_raw_head, read_request,
+    POD_A, HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, header, has_fields, issue_cert, read_response, read_head, read_raw_head, read_request,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa};
 use rustls::ClientConnection;
 use serde_json::json;
 
-use crate::credentials_support::ask;
+use crate::credentials_support::send_request;
 
-fn plain(method: &str, target: &str, headers: &str) -> String {
+fn plain_request(method: &str, target: &str, headers: &str) -> String {
     format!("{method} http://plain.test:8080{target} HTTP/1.1\r\nHost: plain.test:8080\r\n{headers}\r\n")
 }
 
@@ -24,7 +24,7 @@ fn plain_address(node: &Node) -> String {
 fn client_hello(name: &str) -> Vec<u8> {
     let name = name.to_owned().try_into().expect("a name");
     let mut hello = Vec::new();
-    ClientConnection::new(nova_testkit::config(None), name).expect("a client").write_tls(&mut hello).expect("written");
+    ClientConnection::new(nova_testkit::client_config(None), name).expect("a client").write_tls(&mut hello).expect("written");
     hello
 }
 
@@ -34,7 +34,7 @@ fn echo_server(node: &Node) -> Upstream {
 
 /// Sends each message through a tunnel to the echo server, and returns whether all of them came back.
 fn is_echoed(node: &Node, host: &str, messages: &[&[u8]]) -> bool {
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send(format!("CONNECT {host}:5432 HTTP/1.1\r\n\r\n"));
     assert!(read_head(&mut link).expect("a response").starts_with("HTTP/1.1 200"));
     messages.iter().all(|message| {
@@ -51,8 +51,8 @@ fn checks_sni_after_postgres_ssl_request() {
     let ssl_request = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
     assert!(is_echoed(&node, "tcp.test", &[&ssl_request, &client_hello("tcp.test")]));
     assert!(!is_echoed(&node, "tcp.test", &[&ssl_request, &client_hello("evil.test")]));
-    let line = node.audited_once(|line| is(line, &[("reason", "sni_mismatch"), ("sni", "evil.test")]));
-    assert_eq!(line["bytes_in"], 8, "{line}");
+    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("sni", "evil.test")]));
+    assert_eq!(record["bytes_in"], 8, "{record}");
 }
 
 #[test]
@@ -67,14 +67,14 @@ fn forwards_messages_that_start_like_tls() {
 
 #[test]
 fn missing_sni_needs_rule_option() {
-    let node = Node::with(Plan::default().edit_rule("x-to-dep", json!({"sni": "optional"})));
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-dep", json!({"sni": "optional"})));
     let _upstream = echo_server(&node);
-    let nameless = client_hello("192.0.2.1");
-    assert!(is_echoed(&node, "dep.test", &[&nameless]));
+    let hello_without_sni = client_hello("192.0.2.1");
+    assert!(is_echoed(&node, "dep.test", &[&hello_without_sni]));
     assert!(!is_echoed(&node, "dep.test", &[&client_hello("evil.test")]));
-    assert!(!is_echoed(&node, "tcp.test", &[&nameless]));
-    let line = node.audited_once(|line| is(line, &[("reason", "sni_mismatch"), ("detail", "no_name")]));
-    assert!(line["fault"].as_str().is_some_and(|fault| fault.contains("sni: optional")), "{line}");
+    assert!(!is_echoed(&node, "tcp.test", &[&hello_without_sni]));
+    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("detail", "no_name")]));
+    assert!(record["fault"].as_str().is_some_and(|fault| fault.contains("sni: optional")), "{record}");
 }
 
 #[test]
@@ -86,28 +86,28 @@ fn preserves_header_name_case() {
             format!("HTTP/1.1 200 OK\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\nContent-Length: {}\r\n\r\n", request.len());
         stream.write_all((head + &request).as_bytes()).expect("written");
     });
-    let mut link = node.proxy(X);
-    link.send(plain("PUT", "/", "x-amz-meta-userId: 1\r\nSOAPAction: 2\r\ncontent-LENGTH: 0\r\n"));
+    let mut link = node.connect_proxy(POD_X);
+    link.send(plain_request("PUT", "/", "x-amz-meta-userId: 1\r\nSOAPAction: 2\r\ncontent-LENGTH: 0\r\n"));
     let [response, request] = [(); 2].map(|()| read_raw_head(&mut link).expect("a head"));
     assert!(response.contains("\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\n"), "{response}");
     for line in ["x-amz-meta-userId: 1", "SOAPAction: 2", "Content-Length: 0"] {
-        assert!(request.lines().any(|seen| seen == line), "{line} in {request}");
+        assert!(request.lines().any(|actual| actual == line), "{line} in {request}");
     }
 }
 
 #[test]
 fn client_cannot_respell_framing_or_identity_headers() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, _| {
         let request = read_raw_head(&mut link).expect("a request");
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{request}", request.len()));
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send("POST /v1/orders/1 HTTP/1.1\r\nhOST: a\r\nx-FORWARDED-client-cert: me\r\ntRANSFER-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n");
-    let seen = read_answer(&mut tls).expect("a response").text();
+    let forwarded = read_response(&mut tls).expect("a response").text();
     for start in ["Host: a", "X-Forwarded-Client-Cert: By=", "Transfer-Encoding: chunked"] {
-        assert!(seen.lines().any(|line| line.starts_with(start)), "{start} in {seen}");
+        assert!(forwarded.lines().any(|line| line.starts_with(start)), "{start} in {forwarded}");
     }
 }
 
@@ -121,10 +121,10 @@ fn forwards_204_with_length_and_drops_connection() {
             let _ = stream.write_all(format!("HTTP/1.1 204 No Content\r\n{}", responses[index]).as_bytes());
         }
     });
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     for index in [0, 1, 2, 0] {
-        link.send(plain("GET", &format!("/{index}"), ""));
-        let response = read_answer(&mut link).expect("a response");
+        link.send(plain_request("GET", &format!("/{index}"), ""));
+        let response = read_response(&mut link).expect("a response");
         assert_eq!(
             (response.status, response.header("content-length"), response.header("transfer-encoding")),
             (204, None, None)
@@ -145,62 +145,62 @@ fn method_override_needs_both_methods() {
         ("/?_method=PUT", "X-Method-Override: GET\r\n", 400),
         ("/", "X-HTTP-Method-Override: TRACE\r\n", 400),
     ] {
-        let response = ask(&node, &plain("POST", target, headers));
+        let response = send_request(&node, &plain_request("POST", target, headers));
         assert_eq!(response.status, status, "{target} {headers}");
         assert!(status != 403 || response.text().contains("both POST and DELETE"), "{}", response.text());
     }
-    assert_eq!(ask(&node, &plain("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
-    let seen = upstream.seen();
-    assert_eq!((seen.len(), header(&seen[0], "x-http-method-override").as_deref()), (2, Some("GET")));
-    let line = node.audited_once(|line| line["verdict"] == "allow" && line["input"]["method_override"] == "PUT");
-    assert_eq!(nova_testkit::input_of(&line)["method_override"], "PUT");
+    assert_eq!(send_request(&node, &plain_request("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
+    let requests = upstream.received();
+    assert_eq!((requests.len(), header(&requests[0], "x-http-method-override").as_deref()), (2, Some("GET")));
+    let record = node.wait_for_record(|record| record["verdict"] == "allow" && record["input"]["method_override"] == "PUT");
+    assert_eq!(nova_testkit::decision_input(&record)["method_override"], "PUT");
 }
 
 #[test]
 fn literal_paths_need_rule_option() {
     let http = json!({"http": {"paths": ["/bucket/**"], "literal_paths": true}});
-    let node = Node::with(Plan::default().edit_rule("x-to-plain", http));
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", http));
     let upstream = Upstream::http(&plain_address(&node));
     for key in ["a%5Cb", "a%252Fb", "a/../b", "a/./b", "a//b", "%2Fa", "line%0Abreak", "a%2Fb?x=.."] {
-        let response = ask(&node, &plain("GET", &format!("/bucket/{key}"), ""));
+        let response = send_request(&node, &plain_request("GET", &format!("/bucket/{key}"), ""));
         assert_eq!((response.status, response.text()), (200, format!("GET /bucket/{key} HTTP/1.1")));
     }
-    let line = node.audited_once(|line| line["path"] == "/bucket/a/../b");
-    assert_eq!(nova_testkit::input_of(&line)["path"], "/bucket/a/../b");
+    let record = node.wait_for_record(|record| record["path"] == "/bucket/a/../b");
+    assert_eq!(nova_testkit::decision_input(&record)["path"], "/bucket/a/../b");
     for target in ["/other/../bucket/a", "/bucket/a%00b", "/bucket/a\\b"] {
-        assert_eq!(ask(&node, &plain("GET", target, "")).status, 400, "{target}");
+        assert_eq!(send_request(&node, &plain_request("GET", target, "")).status, 400, "{target}");
     }
-    assert_eq!(ask(&node, &plain("TRACE", "/bucket/a%5Cb", "")).status, 400);
-    assert_eq!(upstream.seen().len(), 8);
-    let strict = ask(&node, "GET http://api.test:9443/v1/a%5Cb HTTP/1.1\r\nHost: api.test\r\n\r\n");
+    assert_eq!(send_request(&node, &plain_request("TRACE", "/bucket/a%5Cb", "")).status, 400);
+    assert_eq!(upstream.received().len(), 8);
+    let strict = send_request(&node, "GET http://api.test:9443/v1/a%5Cb HTTP/1.1\r\nHost: api.test\r\n\r\n");
     assert!(strict.status == 400 && strict.text().contains("literal_paths"), "{strict:?}");
 }
 
 #[test]
 fn https_target_leaves_only_over_tls() {
-    let node = Node::with(Plan::default().edit_rule("x-to-tcp", json!({"to": {"ca": "web-ca"}})));
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-tcp", json!({"to": {"ca": "web-ca"}})));
     let https = |host: &str, port: u16| {
-        Upstream::https(&format!("{}:{port}", node.ip(80)), &issue(&node.web, "spiffe://web/host", host))
+        Upstream::https(&format!("{}:{port}", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", host))
     };
     let (_originated, passthrough) = (https("api.test", 9443), https("tcp.test", 5432));
     let plaintext = Upstream::http(&plain_address(&node));
-    let get = |url: &str| ask(&node, &format!("GET {url} HTTP/1.1\r\nHost: ignored\r\n\r\n")).status;
+    let get = |url: &str| send_request(&node, &format!("GET {url} HTTP/1.1\r\nHost: ignored\r\n\r\n")).status;
     assert_eq!(get("https://api.test:9443/v1/a"), 200);
     assert_eq!(get("https://api.test:9443/other"), 403);
     assert_eq!(get("https://tcp.test:5432/a"), 200);
     // The plaintext request must not be sent on the pooled TLS connection, nor the reverse.
-    assert_eq!((get("http://tcp.test:5432/a"), passthrough.seen().len()), (502, 1));
+    assert_eq!((get("http://tcp.test:5432/a"), passthrough.received().len()), (502, 1));
     assert_eq!((get("https://plain.test:8080/"), plaintext.accepted()), (403, 0));
-    node.audited_once(|line| is(line, &[("reason", "tls_downgrade")]));
+    node.wait_for_record(|record| has_fields(record, &[("reason", "tls_downgrade")]));
     assert_eq!(get("https://api.test/v1/a"), 403);
-    node.audited_once(|line| line["reason"] == "no_grant" && line["dest_port"] == 443);
+    node.wait_for_record(|record| record["reason"] == "no_grant" && record["dest_port"] == 443);
 }
 
 #[test]
 fn accepts_self_signed_upstream_named_as_ca() {
     let node = Node::start();
     let server = |is_ca: bool, name: &'static str, edit: fn(&mut CertificateParams)| {
-        Leaf::self_signed(|params| {
+        LeafCert::self_signed(|params| {
             params.distinguished_name.push(DnType::CommonName, "api.test");
             (params.subject_alt_names, params.key_usages) = (dns(&[name]), Vec::new());
             params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::ExplicitNoCa };
@@ -208,13 +208,13 @@ fn accepts_self_signed_upstream_named_as_ca() {
         })
     };
     let unpinned = server(true, "api.test", |_| {});
-    let host = Host::polite(&format!("{}:9443", node.ip(80)), unpinned.speaks(&["http/1.1"]));
-    let status = |pinned: &Leaf, presented: &Leaf| {
+    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), unpinned.server_config(&["http/1.1"]));
+    let status = |pinned: &LeafCert, presented: &LeafCert| {
         let der = base64::engine::general_purpose::STANDARD.encode(&pinned.chain[0]);
         let pem = json!(format!("-----BEGIN CERTIFICATE-----\n{der}\n-----END CERTIFICATE-----\n"));
         node.publish(&nova_testkit::RULES.replace("pem_file: web-ca.pem", &format!("pem: {pem}")));
-        host.configure(presented.speaks(&["http/1.1"]));
-        ask(&node, "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
+        host.set_config(presented.server_config(&["http/1.1"]));
+        send_request(&node, "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
     };
     for (case, leaf, expected) in [
         ("CA", server(true, "api.test", |_| {}), 200),
@@ -230,7 +230,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
 
 #[test]
 fn response_header_timeout_is_configurable() {
-    let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"answer_timeout_ms": 200}})));
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"answer_timeout_ms": 200}})));
     let _upstream = Upstream::start(&plain_address(&node), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
-    assert_eq!(ask(&node, &plain("GET", "/", "")).status, 504);
+    assert_eq!(send_request(&node, &plain_request("GET", "/", "")).status, 504);
 }

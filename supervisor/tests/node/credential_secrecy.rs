@@ -4,27 +4,27 @@ use std::fs;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_testkit::{Node, Plan, Upstream, X, is, read_head, read_request, server_config, until};
+use nova_testkit::{Node, NodeOptions, Upstream, POD_X, has_fields, read_head, read_request, server_config, wait_until};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use crate::credentials_support::{
-    ALL, AWS, BASIC, BEARER, FILLED, HEADER, QUERY, SESSION, address, ask, get, plan, post, put, requests, upstream,
+    CREDENTIALS, AWS, BASIC, BEARER, PLACEHOLDER_SECRET, HEADER, QUERY, SESSION, address, send_request, get, plan, post, write_secret, is_egress_request, upstream,
 };
-use crate::secrecy::holds;
+use crate::secrecy::contains_secret;
 
 /// Nothing of any credential may be in `text`: no whole value, however it is spelled, and no telling part of one.
-fn search(what: &str, text: &str) {
-    for secret in [BEARER, HEADER, BASIC, QUERY, AWS, SESSION, FILLED] {
-        assert!(!holds(text.as_bytes(), secret.as_bytes()), "{secret} in {what}");
+fn assert_no_secret(source: &str, text: &str) {
+    for secret in [BEARER, HEADER, BASIC, QUERY, AWS, SESSION, PLACEHOLDER_SECRET] {
+        assert!(!contains_secret(text.as_bytes(), secret.as_bytes()), "{secret} in {source}");
     }
     for part in ["basic-value", "query-value", "filled-", "cm9ib3Q6YmFzaWM", "hidden-", "Signature=", "Evil"] {
-        assert!(!text.contains(part), "{part} in {what}");
+        assert!(!text.contains(part), "{part} in {source}");
     }
 }
 
 #[test]
-fn no_secret_is_in_a_log_a_record_or_an_answer_with_everything_turned_on() {
+fn logs_and_responses_contain_no_secret() {
     assert_no_credential_leaks("cmdline");
 }
 
@@ -36,85 +36,85 @@ fn environment_contains_no_credential() {
 
 /// Uses every credential form, then searches logs, responses and `/proc/PID/<proc_name>` for the values.
 fn assert_no_credential_leaks(proc_name: &str) {
-    let node = Node::with(Plan { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
-    let mut told = Vec::new();
+    let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
+    let mut responses = Vec::new();
     // All forms, granted, denied by path, and with a placeholder too many; a destination that is not there, and one that is.
-    for (name, ..) in ALL {
-        told.push(ask(&node, &get(&format!("{name}.test"), "/v1/x?key=1", "")));
+    for (name, ..) in CREDENTIALS {
+        responses.push(send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=1", "")));
         let upstream = upstream(&node, name);
         // A destination that was not there is not dialled again at once.
-        until("it is dialled", || ask(&node, &get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200);
+        wait_until("it is dialled", || send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200);
         for target in ["/v1/x?key=1&a=b", "/other", "/v1/x?a=nova_credential_filled"] {
-            told.push(ask(&node, &get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
+            responses.push(send_request(&node, &get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
         }
         if name == "filled" {
             let fields = "Authorization: Basic dTpub3ZhX2NyZWRlbnRpYWxfZmlsbGVk\r\nContent-Type: application/json\r\n";
-            told.push(ask(&node, &post("filled.test", fields, r#"{"k": "nova_credential_filled"}"#)));
-            told.push(ask(&node, &get("filled.test", "/v1/x?key=nova_credential_filled", "")));
+            responses.push(send_request(&node, &post("filled.test", fields, r#"{"k": "nova_credential_filled"}"#)));
+            responses.push(send_request(&node, &get("filled.test", "/v1/x?key=nova_credential_filled", "")));
             assert!(
-                upstream.seen().iter().any(|seen| seen.contains(r#"filled-\"value\"-2b6d90"#)),
+                upstream.received().iter().any(|request| request.contains(r#"filled-\"value\"-2b6d90"#)),
                 "{:?}",
-                upstream.seen()
+                upstream.received()
             );
         }
-        assert!(!upstream.seen().is_empty(), "{name} was really sent");
+        assert!(!upstream.received().is_empty(), "{name} was really sent");
     }
     // Files that cannot be used, and are reported.
-    put(node.dir.path(), "bearer", "hidden-a\r\nEvil: 1");
-    put(
+    write_secret(node.dir.path(), "bearer", "hidden-a\r\nEvil: 1");
+    write_secret(
         node.dir.path(),
         "aws",
         "{\"access_key_id\": \"a\", \"secret_access_key\": \"hidden-b\\n\",\n\"more\": \"hidden-c\"}",
     );
-    until("they are reported", || {
+    wait_until("they are reported", || {
         ["bearer", "aws"].iter().all(|name| node.warnings().contains(&format!("credential {name}: ")))
     });
-    put(node.dir.path(), "query", "hidden-query-rotated");
-    until("the new value goes out", || {
-        let upstream_again = ask(&node, &get("query.test", "/v1/x", ""));
-        upstream_again.status == 502 || upstream_again.status == 200
+    write_secret(node.dir.path(), "query", "hidden-query-rotated");
+    wait_until("the new value goes out", || {
+        let response = send_request(&node, &get("query.test", "/v1/x", ""));
+        response.status == 502 || response.status == 200
     });
-    for question in [
+    for request in [
         json!({"op": "ready"}),
         json!({"op": "policy"}),
         json!({"op": "endpoints"}),
         json!({"op": "connections"}),
         json!({"op": "explain_pair", "pair": "x -> bearer.test:9443 GET /v1/x"}),
-        json!({"op": "replay", "decision_id": told[0].decision_id()}),
+        json!({"op": "replay", "decision_id": responses[0].decision_id()}),
     ] {
-        search(&question.to_string(), &node.ask(&question).expect("an answer").to_string());
+        assert_no_secret(&request.to_string(), &node.admin(&request).expect("an answer").to_string());
     }
-    node.audited(ALL.len(), |line| requests(line) && is(line, &[("detail", "placeholder")]));
-    for (number, answer) in told.iter().enumerate().filter(|(_, answer)| answer.status != 200) {
-        search(&format!("answer {number}"), &format!("{}{}", answer.head, answer.text()));
+    node.wait_for_records(CREDENTIALS.len(), |record| is_egress_request(record) && has_fields(record, &[("detail", "placeholder")]));
+    for (index, response) in responses.iter().enumerate().filter(|(_, response)| response.status != 200) {
+        assert_no_secret(&format!("answer {index}"), &format!("{}{}", response.head, response.text()));
     }
     for file in ["audit.jsonl", "opa.jsonl", "stderr"] {
         let text = fs::read_to_string(node.dir.path().join(file)).expect("written");
         assert!(text.len() > 1000, "{file} says something: {text}");
-        search(file, &text);
+        assert_no_secret(file, &text);
     }
     assert!(
         fs::read_to_string(node.dir.path().join("stderr")).expect("written").contains("TRACE"),
         "everything was turned on"
     );
-    search(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).expect("permission to read it"));
+    assert_no_secret(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).expect("permission to read it"));
 }
 
 /// A destination that answers each request with what `answer` makes of it.
-fn answering(node: &Node, name: &str, answer: impl Fn(&str) -> String + Send + Sync + 'static) -> Upstream {
-    let who = server_config(&nova_testkit::issue(&node.web, &format!("spiffe://web/{name}"), &format!("{name}.test")));
-    let at = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
-    Upstream::start(&at, move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
+fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Send + Sync + 'static) -> Upstream {
+    let tls_config = server_config(&nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &format!("{name}.test")));
+    let listen_address = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
+    Upstream::start(&listen_address, move |stream| {
+        let Ok(server) = ServerConnection::new(Arc::clone(&tls_config)) else { return };
         let mut stream = StreamOwned::new(server, stream);
         while let Ok(request) = read_request(&mut stream) {
-            let _ = stream.write_all(answer(&request).as_bytes());
+            let _ = stream.write_all(respond(&request).as_bytes());
         }
     })
 }
 
 /// An answer that says the fields and the target of its request in fields of its own, as debugging endpoints do.
-fn echo(request: &str) -> String {
+fn echo_in_headers(request: &str) -> String {
     let target = request.split(' ').nth(1).unwrap_or_default();
     let fields: String =
         request.lines().skip(1).take_while(|line| !line.is_empty()).map(|line| format!("X-Got-{line}\r\n")).collect();
@@ -122,69 +122,69 @@ fn echo(request: &str) -> String {
 }
 
 #[test]
-fn an_answer_whose_fields_say_the_secret_back_is_withheld_and_named() {
-    let node = Node::with(plan());
-    let _hosts = ALL.map(|(name, ..)| answering(&node, name, echo));
-    for (name, ..) in ALL {
+fn withholds_secret_echoed_in_headers() {
+    let node = Node::start_with(plan());
+    let _hosts = CREDENTIALS.map(|(name, ..)| start_upstream(&node, name, echo_in_headers));
+    for (name, ..) in CREDENTIALS {
         let fields = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
-        let answer = ask(&node, &get(&format!("{name}.test"), "/v1/x", fields));
+        let response = send_request(&node, &get(&format!("{name}.test"), "/v1/x", fields));
         // What AWS gets is no secret, but for the token of a session.
         let expected = if name == "aws" { 307 } else { 502 };
-        assert_eq!(answer.status, expected, "{name}: {answer:?}");
+        assert_eq!(response.status, expected, "{name}: {response:?}");
         if expected == 502 {
-            search(name, &format!("{}{}", answer.head, answer.text()));
-            assert!(answer.text().contains("may not be shown to an app"), "{answer:?}");
-            let line = node.audited_once(|line| requests(line) && is(line, &[("credential", name)]));
+            assert_no_secret(name, &format!("{}{}", response.head, response.text()));
+            assert!(response.text().contains("may not be shown to an app"), "{response:?}");
+            let record = node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("credential", name)]));
             assert!(
-                is(&line, &[("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")]),
-                "{line}"
+                has_fields(&record, &[("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")]),
+                "{record}"
             );
         }
     }
 }
 
 #[test]
-fn an_answer_whose_reason_phrase_says_the_secret_back_is_withheld() {
-    let node = Node::with(plan());
-    let _host = answering(&node, "bearer", |request| {
-        let said = nova_testkit::header(request, "authorization").unwrap_or_default();
-        format!("HTTP/1.1 200 Hello {said}\r\nContent-Length: 0\r\n\r\n")
+fn withholds_secret_in_reason_phrase() {
+    let node = Node::start_with(plan());
+    let _host = start_upstream(&node, "bearer", |request| {
+        let authorization = nova_testkit::header(request, "authorization").unwrap_or_default();
+        format!("HTTP/1.1 200 Hello {authorization}\r\nContent-Length: 0\r\n\r\n")
     });
-    let answer = ask(&node, &get("bearer.test", "/v1/x", ""));
-    assert_eq!(answer.status, 502, "{answer:?}");
-    assert!(!answer.head.contains(BEARER), "{answer:?}");
-    node.audited_once(|line| requests(line) && is(line, &[("reason", "credential_echoed")]));
+    let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+    assert_eq!(response.status, 502, "{response:?}");
+    assert!(!response.head.contains(BEARER), "{response:?}");
+    node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")]));
 }
 
 #[test]
-fn an_answer_to_a_call_without_a_credential_may_say_what_it_wants() {
-    let node = Node::with(plan());
-    let _host = answering(&node, "echo", echo);
-    let answer = ask(&node, &get("echo.test", "/v1/x", &format!("X-Own: {BEARER}\r\n")));
-    assert_eq!((answer.status, answer.header("x-got-x-own").as_deref()), (307, Some(BEARER)), "{answer:?}");
+fn skips_scan_without_injected_credential() {
+    let node = Node::start_with(plan());
+    let _host = start_upstream(&node, "echo", echo_in_headers);
+    let response = send_request(&node, &get("echo.test", "/v1/x", &format!("X-Own: {BEARER}\r\n")));
+    assert_eq!((response.status, response.header("x-got-x-own").as_deref()), (307, Some(BEARER)), "{response:?}");
 }
 
 #[test]
-fn trailers_that_say_the_secret_back_break_the_answer_off() {
-    let node = Node::with(plan());
-    let _host = answering(&node, "bearer", |request| {
-        let said = nova_testkit::header(request, "authorization").unwrap_or_default();
+fn aborts_on_secret_in_trailers() {
+    let node = Node::start_with(plan());
+    let _host = start_upstream(&node, "bearer", |request| {
+        let authorization = nova_testkit::header(request, "authorization").unwrap_or_default();
         format!(
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: {said}\r\n\r\n"
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: {authorization}\r\n\r\n"
         )
     });
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", "TE: trailers\r\n"));
     assert!(read_head(&mut link).expect("a head").starts_with("HTTP/1.1 200"));
-    let mut rest = Vec::new();
-    let _ = link.read_to_end(&mut rest);
-    let rest = String::from_utf8_lossy(&rest);
-    assert!(!rest.contains(BEARER) && !rest.contains("0\r\n\r\n"), "{rest}");
-    node.audited_once(|line| is(line, &[("credential", "bearer"), ("reason", "credential_echoed")]));
+    let mut body = Vec::new();
+    let _ = link.read_to_end(&mut body);
+    let body = String::from_utf8_lossy(&body);
+    assert!(!body.contains(BEARER) && !body.contains("0\r\n\r\n"), "{body}");
+    node.wait_for_record(|record| has_fields(record, &[("credential", "bearer"), ("reason", "credential_echoed")]));
 }
 
 /// The request as JSON, as services for debugging answer it; Basic credentials also taken apart.
-fn mirrored(request: &str) -> String {
+fn request_as_json(request: &str) -> String {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let target = head.split(' ').nth(1).unwrap_or_default();
     let fields: serde_json::Map<String, serde_json::Value> = head
@@ -197,7 +197,7 @@ fn mirrored(request: &str) -> String {
 }
 
 /// What is in the chunks of a body that may have broken off.
-fn unchunked(mut body: &str) -> String {
+fn decode_chunked(mut body: &str) -> String {
     let mut text = String::new();
     while let Some((size, rest)) = body.split_once("\r\n") {
         let size = usize::from_str_radix(size, 16).expect("a size").min(rest.len());
@@ -208,76 +208,76 @@ fn unchunked(mut body: &str) -> String {
 }
 
 #[test]
-fn a_body_that_says_the_secret_back_breaks_off_before_it() {
-    let node = Node::with(plan());
+fn aborts_body_before_echoed_secret() {
+    let node = Node::start_with(plan());
     let chunked = |text: &str| {
-        let pieces: String = text
+        let chunks: String = text
             .as_bytes()
             .chunks(7)
-            .map(|piece| format!("{:x}\r\n{}\r\n", piece.len(), String::from_utf8_lossy(piece)))
+            .map(|chunk| format!("{:x}\r\n{}\r\n", chunk.len(), String::from_utf8_lossy(chunk)))
             .collect();
-        format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{pieces}0\r\n\r\n")
+        format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n")
     };
-    let _hosts = ALL.map(|(name, ..)| {
-        answering(&node, name, move |request| {
+    let _hosts = CREDENTIALS.map(|(name, ..)| {
+        start_upstream(&node, name, move |request| {
             let coding = nova_testkit::header(request, "accept-encoding").unwrap_or_default();
             assert_eq!(coding == "identity", name != "aws", "{request}");
-            let text = mirrored(request);
+            let text = request_as_json(request);
             match nova_testkit::header(request, "x-how").as_deref() {
                 Some("length") => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len()),
                 _ => chunked(&text),
             }
         })
     });
-    for how in ["length", "chunked"] {
-        for (name, ..) in ALL {
+    for framing in ["length", "chunked"] {
+        for (name, ..) in CREDENTIALS {
             let placeholder = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
-            let mut link = node.proxy(X);
+            let mut link = node.connect_proxy(POD_X);
             link.send(get(
                 &format!("{name}.test"),
                 "/v1/x",
-                &format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {how}\r\n"),
+                &format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {framing}\r\n"),
             ));
-            let mut told = Vec::new();
-            link.stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
+            let mut received = Vec::new();
+            link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
             if name == "aws" {
-                assert_eq!(nova_testkit::read_answer(&mut link).expect("a signature is no secret").status, 200);
+                assert_eq!(nova_testkit::read_response(&mut link).expect("a signature is no secret").status, 200);
                 continue;
             }
-            let _ = link.read_to_end(&mut told);
-            let told = String::from_utf8_lossy(&told).into_owned();
+            let _ = link.read_to_end(&mut received);
+            let received = String::from_utf8_lossy(&received).into_owned();
             // Nothing at all, if it is found before the head has gone.
-            let Some((head, body)) = told.split_once("\r\n\r\n") else {
-                assert!(told.is_empty() && how == "length", "{name}: {told}");
+            let Some((head, body)) = received.split_once("\r\n\r\n") else {
+                assert!(received.is_empty() && framing == "length", "{name}: {received}");
                 continue;
             };
             assert!(
                 head.starts_with("HTTP/1.1 200") && !body.ends_with("0\r\n\r\n"),
-                "{name}: it does not look whole: {told}"
+                "{name}: it does not look whole: {received}"
             );
-            let body = if how == "chunked" { unchunked(body) } else { body.to_owned() };
+            let body = if framing == "chunked" { decode_chunked(body) } else { body.to_owned() };
             // What came together with it does not pass either.
-            let is_cut_at_once = body.is_empty() && how == "length";
-            assert!(is_cut_at_once || body.starts_with("{\"data\""), "{name}: what is before it passes: {told}");
+            let is_aborted_immediately = body.is_empty() && framing == "length";
+            assert!(is_aborted_immediately || body.starts_with("{\"data\""), "{name}: what is before it passes: {received}");
             for secret in [BEARER, HEADER, "basic-value", "YmFzaWMtdm", "query-value", SESSION, "filled-\\\"value"] {
                 assert!(!body.contains(secret), "{secret} in {body}");
             }
         }
     }
-    let said = node.audited(2 * (ALL.len() - 1), |line| requests(line) && is(line, &[("reason", "credential_echoed")]));
-    assert!(said.iter().all(|line| line["status"] == 200), "{said:#?}");
+    let records = node.wait_for_records(2 * (CREDENTIALS.len() - 1), |record| is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")]));
+    assert!(records.iter().all(|record| record["status"] == 200), "{records:#?}");
 }
 
 #[test]
-fn a_long_answer_to_a_call_with_a_credential_arrives_as_it_is() {
-    let node = Node::with(plan());
+fn forwards_large_scanned_body_intact() {
+    let node = Node::start_with(plan());
     let text = (0..40_000).map(|n| format!("{n}: 100%\\u00e4 &amp; bearer-valu ")).collect::<String>();
     let (sent, length) = (text.clone(), text.len());
     let _host =
-        answering(&node, "bearer", move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{sent}"));
-    let mut link = node.proxy(X);
+        start_upstream(&node, "bearer", move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{sent}"));
+    let mut link = node.connect_proxy(POD_X);
     for _ in 0..2 {
         link.send(get("bearer.test", "/v1/x", ""));
-        assert!(nova_testkit::read_answer(&mut link).expect("an answer").text() == text);
+        assert!(nova_testkit::read_response(&mut link).expect("an answer").text() == text);
     }
 }

@@ -5,115 +5,115 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_testkit::{
-    Link, Node, PATIENCE, Plan, Upstream, X, header, is, read_answer, read_head, read_request, rows, server_config,
-    token, until,
+    GuestStream, Node, TIMEOUT, NodeOptions, Upstream, POD_X, header, has_fields, read_response, read_head, read_request, rows, server_config,
+    boot_token, wait_until,
 };
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use crate::credentials_support::{
-    ALL, BASIC, BEARER, FILLED, HEADER, address, answer, ask, bare, get, plan, plan_without, post, put, requests,
+    CREDENTIALS, BASIC, BEARER, PLACEHOLDER_SECRET, HEADER, address, round_trip, send_request, normalize_denial, get, plan, plan_without, post, write_secret, is_egress_request,
     rules, upstream,
 };
 
 #[test]
-fn each_form_puts_its_credential_in_its_place() {
-    let node = Node::with(plan());
-    let upstreams = ALL.map(|(name, ..)| (name, upstream(&node, name)));
-    let own = "Authorization: Bearer own\r\nX-Api-Key: own\r\n";
+fn injects_every_credential_form() {
+    let node = Node::start_with(plan());
+    let upstreams = CREDENTIALS.map(|(name, ..)| (name, upstream(&node, name)));
+    let app_headers = "Authorization: Bearer own\r\nX-Api-Key: own\r\n";
     for (name, upstream) in &upstreams {
-        let fields = if *name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { own };
-        let answer = ask(&node, &get(&format!("{name}.test"), "/v1/x?a=b&key=own", fields));
-        assert_eq!(answer.status, 200, "{name}: {answer:?}");
-        let seen = upstream.seen().remove(0);
-        let field = |field: &str| header(&seen, field).unwrap_or_default();
+        let fields = if *name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { app_headers };
+        let response = send_request(&node, &get(&format!("{name}.test"), "/v1/x?a=b&key=own", fields));
+        assert_eq!(response.status, 200, "{name}: {response:?}");
+        let forwarded = upstream.received().remove(0);
+        let field = |field: &str| header(&forwarded, field).unwrap_or_default();
         let key = if *name == "header" { HEADER } else { "own" };
         match *name {
-            "bearer" => assert_eq!(field("authorization"), format!("Bearer {BEARER}"), "{seen}"),
+            "bearer" => assert_eq!(field("authorization"), format!("Bearer {BEARER}"), "{forwarded}"),
             "header" => assert_eq!((field("authorization").as_str(), field("x-api-key").as_str()), ("Bearer own", key)),
-            "basic" => assert_eq!(field("authorization"), "Basic cm9ib3Q6YmFzaWMtdmFsdWUtODhlMWFh", "{seen}"),
-            "query" => assert!(seen.starts_with("GET /v1/x?a=b&key=query-value-c0ffee%26%3D HTTP/1.1\r\n"), "{seen}"),
+            "basic" => assert_eq!(field("authorization"), "Basic cm9ib3Q6YmFzaWMtdmFsdWUtODhlMWFh", "{forwarded}"),
+            "query" => assert!(forwarded.starts_with("GET /v1/x?a=b&key=query-value-c0ffee%26%3D HTTP/1.1\r\n"), "{forwarded}"),
             "aws" | "db" => {
-                assert!(field("authorization").starts_with("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/"), "{seen}")
+                assert!(field("authorization").starts_with("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/"), "{forwarded}")
             }
-            _ => assert_eq!(field("authorization"), format!("Token {FILLED}"), "{seen}"),
+            _ => assert_eq!(field("authorization"), format!("Token {PLACEHOLDER_SECRET}"), "{forwarded}"),
         }
-        assert_eq!(seen.to_ascii_lowercase().matches("authorization:").count(), 1, "{seen}");
-        let line = node.audited_once(|line| requests(line) && is(line, &[("dest_host", &format!("{name}.test"))]));
-        assert!(is(&line, &[("verdict", "allow"), ("credential", name), ("path", "/v1/x")]), "{line}");
+        assert_eq!(forwarded.to_ascii_lowercase().matches("authorization:").count(), 1, "{forwarded}");
+        let record = node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("dest_host", &format!("{name}.test"))]));
+        assert!(has_fields(&record, &[("verdict", "allow"), ("credential", name), ("path", "/v1/x")]), "{record}");
     }
     assert!(BASIC.starts_with("robot:"));
 }
 
 #[test]
-fn a_credential_goes_by_every_way_out_that_carries_requests() {
-    let node = Node::with(plan());
+fn injects_on_every_egress_method() {
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "bearer");
-    let inside = "GET /v1/x HTTP/1.1\r\nHost: bearer.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
-    let mut tunnel = node.proxy(X);
+    let request = "GET /v1/x HTTP/1.1\r\nHost: bearer.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
+    let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT bearer.test:9443 HTTP/1.1\r\nHost: bearer.test:9443\r\n\r\n");
     assert!(read_head(&mut tunnel).expect("a head").starts_with("HTTP/1.1 200"));
-    let mut socks = node.proxy(X);
+    let mut socks = node.connect_proxy(POD_X);
     socks.send([5, 1, 0]);
     socks.read_exact(&mut [0; 2]).expect("a choice");
     let name = b"bearer.test";
     socks.send([&[5, 1, 0, 3, u8::try_from(name.len()).expect("short")][..], name, &9443_u16.to_be_bytes()].concat());
     socks.read_exact(&mut [0; 10]).expect("a reply");
-    let dependency = node.guest(X).dial(2, token(X), "bearer.test:9443");
+    let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "bearer.test:9443");
     for mut link in [tunnel, socks, dependency] {
-        assert_eq!(answer(&mut link, inside).status, 200);
+        assert_eq!(round_trip(&mut link, request).status, 200);
     }
-    assert_eq!(ask(&node, &get("bearer.test", "/v1/x", "")).status, 200);
-    let seen = upstream.seen();
-    assert_eq!(seen.len(), 4);
-    for seen in seen {
-        assert_eq!(header(&seen, "authorization").as_deref(), Some(&*format!("Bearer {BEARER}")), "{seen}");
+    assert_eq!(send_request(&node, &get("bearer.test", "/v1/x", "")).status, 200);
+    let forwarded = upstream.received();
+    assert_eq!(forwarded.len(), 4);
+    for forwarded in forwarded {
+        assert_eq!(header(&forwarded, "authorization").as_deref(), Some(&*format!("Bearer {BEARER}")), "{forwarded}");
     }
 }
 
 #[test]
-fn placeholders_that_would_multiply_a_body_or_a_head_cost_no_memory_and_are_refused() {
-    let with_a_long_value = |dir: &std::path::Path, ca: &nova_supervisor::identity::DevCa| {
+fn rejects_placeholder_amplification() {
+    let prepare_long_secret = |dir: &std::path::Path, ca: &nova_supervisor::identity::DevCa| {
         (plan().prepare)(dir, ca);
-        put(dir, "filled", &"s".repeat(4096));
+        write_secret(dir, "filled", &"s".repeat(4096));
     };
-    let node = Arc::new(Node::with(Plan { prepare: with_a_long_value, ..plan() }));
+    let node = Arc::new(Node::start_with(NodeOptions { prepare: prepare_long_secret, ..plan() }));
     let upstream = upstream(&node, "filled");
-    let resident = || {
+    let peak_rss_kib = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).expect("it runs");
-        let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a size");
-        most.trim().trim_end_matches(" kB").parse::<u64>().expect("a number")
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a size");
+        peak.trim().trim_end_matches(" kB").parse::<u64>().expect("a number")
     };
-    let before = resident();
+    let before = peak_rss_kib();
     let json = "Content-Type: application/json\r\n";
-    let asking: Vec<_> = (0..8)
+    let threads: Vec<_> = (0..8)
         .map(|_| {
             let node = Arc::clone(&node);
             let request = post("filled.test", json, &"nova_credential_filled ".repeat(45_000));
-            std::thread::spawn(move || ask(&node, &request).status)
+            std::thread::spawn(move || send_request(&node, &request).status)
         })
         .collect();
-    assert!(asking.into_iter().all(|asked| asked.join().expect("no panic") == 413));
+    assert!(threads.into_iter().all(|thread| thread.join().expect("no panic") == 413));
     let field = format!("Authorization: {}\r\n", "nova_credential_filled ".repeat(1000));
-    assert_eq!(ask(&node, &get("filled.test", "/v1/x", &field)).status, 403);
+    assert_eq!(send_request(&node, &get("filled.test", "/v1/x", &field)).status, 403);
     let query = format!("/v1/x?{}", "key=nova_credential_filled&".repeat(1000));
-    assert_eq!(ask(&node, &get("filled.test", &query, "")).status, 403);
-    let told = |detail: &'static str| move |line: &serde_json::Value| requests(line) && line["detail"] == detail;
-    let lines = [node.audited(8, told("credential_body_size")), node.audited(2, told("credential_head_size"))].concat();
-    assert!(lines.iter().all(|line| is(line, &[("verdict", "deny")])), "{lines:#?}");
+    assert_eq!(send_request(&node, &get("filled.test", &query, "")).status, 403);
+    let has_detail = |detail: &'static str| move |record: &serde_json::Value| is_egress_request(record) && record["detail"] == detail;
+    let records = [node.wait_for_records(8, has_detail("credential_body_size")), node.wait_for_records(2, has_detail("credential_head_size"))].concat();
+    assert!(records.iter().all(|record| has_fields(record, &[("verdict", "deny")])), "{records:#?}");
     assert_eq!(upstream.accepted(), 0, "nothing was dialled");
-    let after = resident();
+    let after = peak_rss_kib();
     // Eight bodies as they came, twice while they are read; filled they would be 1.5 GiB.
     assert!(after < before + 64 * 1024, "{before} KiB before, {after} KiB at most");
 }
 
 #[test]
-fn a_placeholder_that_goes_elsewhere_is_refused_with_the_text_of_every_denial_and_named_in_the_log() {
-    let node = Node::with(plan());
+fn denies_misplaced_placeholder_opaquely() {
+    let node = Node::start_with(plan());
     let upstreams = ["echo", "audit", "bearer", "filled"].map(|name| upstream(&node, name));
     let placeholder = "Authorization: Bearer nova_credential_filled\r\n";
-    let denied = ask(&node, &get("nobody.test", "/v1/x", ""));
-    let wanted = bare(&denied, "GET http://nobody.test:9443/v1/x");
+    let denied = send_request(&node, &get("nobody.test", "/v1/x", ""));
+    let expected = normalize_denial(&denied, "GET http://nobody.test:9443/v1/x");
     for (host, target, fields) in [
         // Another host, with a credential of its own, without one, in audit mode, and a workload.
         ("echo.test", "/v1/x", placeholder),
@@ -129,166 +129,166 @@ fn a_placeholder_that_goes_elsewhere_is_refused_with_the_text_of_every_denial_an
         ("filled.test", "/v1/x", "Authorization: Basic dTpub3ZhX2NyZWRlbnRpYWxfb3RoZXI=\r\n"),
     ] {
         let request = get(host, target, fields).replace("service-a.t.nova:9443", "service-a.t.nova:8443");
-        let answer = ask(&node, &request);
-        assert_eq!(answer.status, 403, "{host}{target}: {answer:?}");
+        let response = send_request(&node, &request);
+        assert_eq!(response.status, 403, "{host}{target}: {response:?}");
         let url = request.split(' ').nth(1).and_then(|url| url.split('?').next()).expect("a target");
-        assert_eq!(bare(&answer, &format!("GET {url}")), wanted, "{host}{target}");
+        assert_eq!(normalize_denial(&response, &format!("GET {url}")), expected, "{host}{target}");
     }
-    let lines = node.audited(9, |line| requests(line) && is(line, &[("reason", "credential_not_granted")]));
-    assert!(lines.iter().all(|line| is(line, &[("verdict", "deny"), ("detail", "placeholder")])), "{lines:#?}");
-    assert_eq!(lines[0]["credential"], "filled");
+    let records = node.wait_for_records(9, |record| is_egress_request(record) && has_fields(record, &[("reason", "credential_not_granted")]));
+    assert!(records.iter().all(|record| has_fields(record, &[("verdict", "deny"), ("detail", "placeholder")])), "{records:#?}");
+    assert_eq!(records[0]["credential"], "filled");
     assert!(upstreams.iter().all(|upstream| upstream.accepted() == 0), "nothing was dialled");
     // The same name at another port is another destination.
-    let other = get("filled.test", "/v1/x", placeholder).replace(":9443", ":9444");
-    assert_eq!(ask(&node, &other).status, 403);
-    node.audited_once(|line| is(line, &[("dest_host", "filled.test"), ("reason", "no_grant")]));
+    let other_port = get("filled.test", "/v1/x", placeholder).replace(":9443", ":9444");
+    assert_eq!(send_request(&node, &other_port).status, 403);
+    node.wait_for_record(|record| has_fields(record, &[("dest_host", "filled.test"), ("reason", "no_grant")]));
 }
 
 #[test]
-fn a_pod_that_does_not_list_the_credential_gets_the_text_of_no_grant() {
-    let node = Node::with(plan_without("bearer"));
+fn denies_credential_not_listed_by_pod() {
+    let node = Node::start_with(plan_without("bearer"));
     let upstream = upstream(&node, "bearer");
     let request = get("bearer.test", "/v1/x", "");
-    let answer = ask(&node, &request);
-    let none = ask(&node, &get("nobody.test", "/v1/x", ""));
-    let (one, other) =
-        (bare(&answer, "GET http://bearer.test:9443/v1/x"), bare(&none, "GET http://nobody.test:9443/v1/x"));
-    assert_eq!((answer.status, &one), (403, &other));
-    let line = node.audited_once(|line| is(line, &[("reason", "credential_not_granted"), ("kind", "request")]));
-    assert!(is(&line, &[("detail", "credential_pod"), ("credential", "bearer"), ("rule", "to-bearer")]), "{line}");
+    let response = send_request(&node, &request);
+    let no_grant = send_request(&node, &get("nobody.test", "/v1/x", ""));
+    let (denial, no_grant_denial) =
+        (normalize_denial(&response, "GET http://bearer.test:9443/v1/x"), normalize_denial(&no_grant, "GET http://nobody.test:9443/v1/x"));
+    assert_eq!((response.status, &denial), (403, &no_grant_denial));
+    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "credential_not_granted"), ("kind", "request")]));
+    assert!(has_fields(&record, &[("detail", "credential_pod"), ("credential", "bearer"), ("rule", "to-bearer")]), "{record}");
     assert_eq!(upstream.accepted(), 0);
-    let replayed = node.ask(&json!({"op": "replay", "decision_id": answer.decision_id()})).expect("an answer");
-    assert!(is(&replayed["now"], &[("verdict", "deny"), ("reason", "credential_not_granted")]), "{replayed}");
+    let replayed = node.admin(&json!({"op": "replay", "decision_id": response.decision_id()})).expect("an answer");
+    assert!(has_fields(&replayed["now"], &[("verdict", "deny"), ("reason", "credential_not_granted")]), "{replayed}");
     assert!(replayed["now"]["hint"].as_str().is_some_and(|hint| hint.contains("no pod of the workload")), "{replayed}");
     // novalet lists it: the next request passes, on a connection that was open before as well.
-    let mut link = node.proxy(X);
-    assert_eq!(crate::credentials_support::answer(&mut link, &request).status, 403);
-    node.edit_endpoint("x", json!({"credentials": ALL.map(|(name, ..)| name)}));
-    until("the pod may use it", || crate::credentials_support::answer(&mut link, &request).status == 200);
-    let asked = json!({"op": "explain_pair", "pair": "x -> bearer.test:9443 GET /v1/x"});
-    let explained = node.ask(&asked).expect("an answer");
-    assert!(is(&explained[0]["explanation"], &[("verdict", "allow"), ("credential", "bearer")]), "{explained}");
+    let mut link = node.connect_proxy(POD_X);
+    assert_eq!(crate::credentials_support::round_trip(&mut link, &request).status, 403);
+    node.edit_endpoint("x", json!({"credentials": CREDENTIALS.map(|(name, ..)| name)}));
+    wait_until("the pod may use it", || crate::credentials_support::round_trip(&mut link, &request).status == 200);
+    let request = json!({"op": "explain_pair", "pair": "x -> bearer.test:9443 GET /v1/x"});
+    let explained = node.admin(&request).expect("an answer");
+    assert!(has_fields(&explained[0]["explanation"], &[("verdict", "allow"), ("credential", "bearer")]), "{explained}");
 }
 
 #[test]
-fn a_changed_file_is_used_without_a_restart_and_on_connections_of_its_own() {
-    let node = Node::with(plan());
+fn reloads_rotated_secret_file() {
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "bearer");
-    let value = || {
-        let answer = ask(&node, &get("bearer.test", "/v1/x", ""));
-        let sent = upstream.seen().pop().and_then(|seen| header(&seen, "authorization"));
-        (answer.status, sent.unwrap_or_default())
+    let injected_value = || {
+        let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+        let sent = upstream.received().pop().and_then(|forwarded| header(&forwarded, "authorization"));
+        (response.status, sent.unwrap_or_default())
     };
-    assert_eq!(value(), (200, format!("Bearer {BEARER}")));
-    put(node.dir.path(), "bearer", "rotated-value");
+    assert_eq!(injected_value(), (200, format!("Bearer {BEARER}")));
+    write_secret(node.dir.path(), "bearer", "rotated-value");
     // Asked all the time, so that the connection of before would be there to be used again.
-    until("the new value goes out", || value().1 == "Bearer rotated-value");
+    wait_until("the new value goes out", || injected_value().1 == "Bearer rotated-value");
     assert!(upstream.accepted() >= 2, "the new value has a connection of its own");
     // A value that cannot be used changes nothing, and the operator is told.
-    put(node.dir.path(), "bearer", "two\r\nX-Evil: 1");
-    until("it is reported", || node.warnings().contains("credential bearer: the old value stays in force"));
-    assert_eq!(value().1, "Bearer rotated-value");
+    write_secret(node.dir.path(), "bearer", "two\r\nX-Evil: 1");
+    wait_until("it is reported", || node.warnings().contains("credential bearer: the old value stays in force"));
+    assert_eq!(injected_value().1, "Bearer rotated-value");
     std::fs::remove_file(node.dir.path().join("secrets/bearer")).expect("removed");
-    until("what is gone is not used", || value().0 == 403);
-    let unavailable = || node.audit().into_iter().rfind(|line| line["reason"] == "credential_unavailable");
-    until("it is recorded", || unavailable().is_some());
-    let line = unavailable().expect("a line");
-    assert!(is(&line, &[("detail", "credential_missing"), ("credential", "bearer")]), "{line}");
-    let seen = upstream.seen();
-    assert!(seen.iter().all(|seen| !seen.contains("Evil")), "{seen:?}");
+    wait_until("what is gone is not used", || injected_value().0 == 403);
+    let unavailable = || node.audit_records().into_iter().rfind(|record| record["reason"] == "credential_unavailable");
+    wait_until("it is recorded", || unavailable().is_some());
+    let record = unavailable().expect("a line");
+    assert!(has_fields(&record, &[("detail", "credential_missing"), ("credential", "bearer")]), "{record}");
+    let forwarded = upstream.received();
+    assert!(forwarded.iter().all(|forwarded| !forwarded.contains("Evil")), "{forwarded:?}");
 }
 
 #[test]
-fn nothing_is_sent_to_a_destination_that_does_not_prove_its_name() {
-    let node = Node::with(plan());
-    let stranger = nova_supervisor::identity::DevCa::generate().expect("a CA");
-    let who = nova_testkit::issue(&stranger, "spiffe://web/bearer", "bearer.test");
-    let wrong = Upstream::https(&address(&node, "bearer"), &who);
-    assert_eq!(ask(&node, &get("bearer.test", "/v1/x", "")).status, 502);
-    node.audited_once(|line| is(line, &[("reason", "upstream_identity"), ("credential", "bearer")]));
-    assert!(wrong.seen().is_empty());
+fn sends_nothing_to_untrusted_upstream() {
+    let node = Node::start_with(plan());
+    let untrusted_ca = nova_supervisor::identity::DevCa::generate().expect("a CA");
+    let certificate = nova_testkit::issue_cert(&untrusted_ca, "spiffe://web/bearer", "bearer.test");
+    let impostor = Upstream::https(&address(&node, "bearer"), &certificate);
+    assert_eq!(send_request(&node, &get("bearer.test", "/v1/x", "")).status, 502);
+    node.wait_for_record(|record| has_fields(record, &[("reason", "upstream_identity"), ("credential", "bearer")]));
+    assert!(impostor.received().is_empty());
 }
 
 #[test]
-fn redirects_are_passed_on_and_never_followed() {
-    let node = Node::with(plan());
-    let who = server_config(&nova_testkit::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
-    let places = ["http://bearer.test:8080/", "https://evil.test/", "//evil.test", "/v1/next"];
-    let next = std::sync::Mutex::new(places.into_iter());
+fn forwards_redirects_without_following() {
+    let node = Node::start_with(plan());
+    let tls_config = server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test"));
+    let locations = ["http://bearer.test:8080/", "https://evil.test/", "//evil.test", "/v1/next"];
+    let next = std::sync::Mutex::new(locations.into_iter());
     let _upstream = Upstream::start(&address(&node, "bearer"), move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
+        let Ok(server) = ServerConnection::new(Arc::clone(&tls_config)) else { return };
         let mut stream = StreamOwned::new(server, stream);
         while read_request(&mut stream).is_ok() {
-            let Some(place) = next.lock().expect("no panic").next() else { return };
-            let answer = format!("HTTP/1.1 302 Found\r\nLocation: {place}\r\nContent-Length: 0\r\n\r\n");
-            let _ = stream.write_all(answer.as_bytes());
+            let Some(location) = next.lock().expect("no panic").next() else { return };
+            let response = format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n");
+            let _ = stream.write_all(response.as_bytes());
         }
     });
     let plain = Upstream::http(&format!("{}:8080", node.ip(81)));
-    for place in places {
-        let answer = ask(&node, &get("bearer.test", "/v1/x", ""));
-        assert_eq!((answer.status, answer.header("location").as_deref()), (302, Some(place)), "{answer:?}");
+    for location in locations {
+        let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+        assert_eq!((response.status, response.header("location").as_deref()), (302, Some(location)), "{response:?}");
     }
     // Whoever follows is decided anew.
-    assert_eq!(ask(&node, &get("bearer.test", "/", "").replace(":9443", ":8080")).status, 403);
-    assert_eq!(ask(&node, &get("evil.test", "/", "")).status, 403);
+    assert_eq!(send_request(&node, &get("bearer.test", "/", "").replace(":9443", ":8080")).status, 403);
+    assert_eq!(send_request(&node, &get("evil.test", "/", "")).status, 403);
     assert_eq!(plain.accepted(), 0);
     for method in ["TRACE", "TRACK"] {
         let request = get("bearer.test", "/v1/x", "").replace("GET", method);
-        assert_eq!(ask(&node, &request).status, 400, "{method} would send back what it got");
+        assert_eq!(send_request(&node, &request).status, 400, "{method} would send back what it got");
     }
-    node.audited(2, |line| is(line, &[("reason", "unsupported"), ("dest_host", "bearer.test")]));
+    node.wait_for_records(2, |record| has_fields(record, &[("reason", "unsupported"), ("dest_host", "bearer.test")]));
 }
 
 #[test]
 fn fills_only_declared_bodies() {
-    let node = Node::with(plan().edit_endpoint("x", json!({"limits": {"max_buffered_body_bytes": 4096}})));
+    let node = Node::start_with(plan().edit_endpoint("x", json!({"limits": {"max_buffered_body_bytes": 4096}})));
     let upstream = upstream(&node, "filled");
     let json = "Content-Type: application/json\r\n";
-    let answer = ask(&node, &post("filled.test", json, r#"{"k": "nova_credential_filled"}"#));
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let want = r#"{"k": "filled-\"value\"-2b6d90"}"#;
-    let seen = upstream.seen().remove(0);
-    assert!(seen.ends_with(&format!("\r\n\r\n{want}")), "{seen}");
-    assert_eq!(header(&seen, "content-length"), Some(want.len().to_string()));
-    let line = node.audited_once(|line| requests(line) && is(line, &[("verdict", "allow")]));
-    assert_eq!(line["bytes_in"], 31, "what came from the app; not what the secret made of it: {line}");
+    let response = send_request(&node, &post("filled.test", json, r#"{"k": "nova_credential_filled"}"#));
+    assert_eq!(response.status, 200, "{response:?}");
+    let expected = r#"{"k": "filled-\"value\"-2b6d90"}"#;
+    let forwarded = upstream.received().remove(0);
+    assert!(forwarded.ends_with(&format!("\r\n\r\n{expected}")), "{forwarded}");
+    assert_eq!(header(&forwarded, "content-length"), Some(expected.len().to_string()));
+    let record = node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("verdict", "allow")]));
+    assert_eq!(record["bytes_in"], 31, "what came from the app; not what the secret made of it: {record}");
     // The same in chunks, cut within the placeholder.
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     let head = format!(
         "POST http://filled.test:9443/v1/x HTTP/1.1\r\nHost: filled.test:9443\r\n{json}Transfer-Encoding: chunked\r\n\r\n"
     );
     link.send(format!("{head}d\r\n\"nova_credent\r\nb\r\nial_filled\"\r\n0\r\n\r\n"));
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
-    assert!(upstream.seen()[1].ends_with(r#""filled-\"value\"-2b6d90""#), "{:?}", upstream.seen());
+    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert!(upstream.received()[1].ends_with(r#""filled-\"value\"-2b6d90""#), "{:?}", upstream.received());
 
     let (long, text) = ("x".repeat(4097), "Content-Type: text/plain\r\n");
     for (fields, body, status, detail) in [
         (json, long.as_str(), 413, "credential_body_size"),
         (&format!("{json}Content-Encoding: gzip\r\n"), "x", 403, "credential_body_encoding"),
     ] {
-        assert_eq!(ask(&node, &post("filled.test", fields, body)).status, status, "{detail}");
-        node.audited_once(|line| requests(line) && is(line, &[("verdict", "deny"), ("detail", detail)]));
+        assert_eq!(send_request(&node, &post("filled.test", fields, body)).status, status, "{detail}");
+        node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("verdict", "deny"), ("detail", detail)]));
     }
-    assert_eq!(upstream.seen().len(), 2, "{:?}", upstream.seen());
+    assert_eq!(upstream.received().len(), 2, "{:?}", upstream.received());
     for (fields, body) in
         [(json, r#"{"k": "nova_credential_bearer"}"#), (text, "a nova_credential_filled"), (text, &long)]
     {
-        assert_eq!(ask(&node, &post("filled.test", fields, body)).status, 200);
-        assert!(upstream.seen().pop().expect("a request").ends_with(&format!("\r\n\r\n{body}")));
+        assert_eq!(send_request(&node, &post("filled.test", fields, body)).status, 200);
+        assert!(upstream.received().pop().expect("a request").ends_with(&format!("\r\n\r\n{body}")));
     }
 }
 
 #[test]
 fn injects_into_websocket_handshake_only_if_granted() {
     let upgrade = json!({"upgrade": ["websocket"]});
-    let node = Node::with(plan().edit_rule("to-bearer", upgrade.clone()).edit_rule("to-db", upgrade));
+    let node = Node::start_with(plan().edit_rule("to-bearer", upgrade.clone()).edit_rule("to-db", upgrade));
     let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nAuthorization: dummy\r\n";
     for (name, scheme, expected) in
         [("bearer", "http://", format!("Bearer {BEARER}")), ("db", "wss://", "AWS4-HMAC-SHA256 ".to_owned())]
     {
         let host = format!("{name}.test");
-        let config = server_config(&nova_testkit::issue(&node.web, "spiffe://web/host", &host));
+        let config = server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/host", &host));
         let _upstream = Upstream::start(&address(&node, name), move |stream| {
             let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a server"), stream);
             let authorization = header(&read_request(&mut stream).expect("a request"), "authorization");
@@ -296,36 +296,36 @@ fn injects_into_websocket_handshake_only_if_granted() {
             let response = format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{frame}");
             let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.read(&mut [0]));
         });
-        let (mut link, mut frame) = (node.proxy(X), [0; 4]);
-        assert_eq!(answer(&mut link, &get(&host, "/v1/x", handshake).replace("http://", scheme)).status, 101);
+        let (mut link, mut frame) = (node.connect_proxy(POD_X), [0; 4]);
+        assert_eq!(round_trip(&mut link, &get(&host, "/v1/x", handshake).replace("http://", scheme)).status, 101);
         link.read_exact(&mut frame).expect("a frame");
         assert_eq!(&frame, b"good", "{name}");
     }
-    let denied = ask(&node, &get("header.test", "/v1/x", handshake));
+    let denied = send_request(&node, &get("header.test", "/v1/x", handshake));
     assert!(denied.status == 403 && denied.text().contains("upgrade: [websocket]"), "{denied:?}");
 }
 
 /// Whether a link was answered; if not, sends the next piece of its body.
-fn answered(link: &mut Link) -> bool {
+fn poll_response(link: &mut GuestStream) -> bool {
     link.stream.set_read_timeout(Some(Duration::from_millis(1))).expect("set");
     let mut first = [0];
-    let said = link.stream.read(&mut first).is_ok();
-    link.stream.set_read_timeout(Some(PATIENCE)).expect("set");
-    if !said {
+    let has_response = link.stream.read(&mut first).is_ok();
+    link.stream.set_read_timeout(Some(TIMEOUT)).expect("set");
+    if !has_response {
         link.send("1\r\nx\r\n");
     }
-    said
+    has_response
 }
 
 #[test]
-fn a_request_waits_for_the_place_of_its_body_no_longer_than_for_the_body() {
+fn buffer_wait_obeys_body_timeout() {
     // Long enough for a test that is held up to go on in time with those who have a place.
-    let node = Node::with(plan().edit_endpoint("x", json!({"limits": {"body_timeout_ms": 8000}})));
+    let node = Node::start_with(plan().edit_endpoint("x", json!({"limits": {"body_timeout_ms": 8000}})));
     let upstream = upstream(&node, "filled");
     // Two more than there are places; all of them go on, slowly, and whoever has a place keeps it.
-    let mut links: Vec<Link> = (0..18)
+    let mut links: Vec<GuestStream> = (0..18)
         .map(|_| {
-            let mut link = node.proxy(X);
+            let mut link = node.connect_proxy(POD_X);
             link.send(
                 "POST http://filled.test:9443/v1/x HTTP/1.1\r\nHost: filled.test:9443\r\nContent-Type: application/json\r\n\
                  Transfer-Encoding: chunked\r\n\r\n1\r\n\"\r\n",
@@ -333,105 +333,105 @@ fn a_request_waits_for_the_place_of_its_body_no_longer_than_for_the_body() {
             link
         })
         .collect();
-    let mut refused = Vec::new();
-    until("two of them are told", || {
+    let mut timed_out = Vec::new();
+    wait_until("two of them are told", || {
         std::thread::sleep(Duration::from_millis(50));
-        let (told, waiting) = std::mem::take(&mut links).into_iter().partition(|link| answered(&mut link.another()));
+        let (responded, waiting) = std::mem::take(&mut links).into_iter().partition(|link| poll_response(&mut link.duplicate()));
         links = waiting;
-        let told: Vec<Link> = told;
-        refused.extend(told);
-        refused.len() >= 2
+        let responded: Vec<GuestStream> = responded;
+        timed_out.extend(responded);
+        timed_out.len() >= 2
     });
-    assert_eq!(refused.len(), 2);
-    for link in &mut refused {
+    assert_eq!(timed_out.len(), 2);
+    for link in &mut timed_out {
         // Its first letter is read already.
         assert!(read_head(link).expect("an answer").starts_with("TTP/1.1 408"));
     }
-    node.audited(2, |line| requests(line) && is(line, &[("verdict", "deny"), ("reason", "body_timeout")]));
+    node.wait_for_records(2, |record| is_egress_request(record) && has_fields(record, &[("verdict", "deny"), ("reason", "body_timeout")]));
     for link in &mut links {
         link.send("1\r\n\"\r\n0\r\n\r\n");
     }
     for link in &mut links {
-        assert_eq!(read_answer(link).expect("an answer").status, 200);
+        assert_eq!(read_response(link).expect("an answer").status, 200);
     }
-    assert_eq!(upstream.seen().len(), 16);
+    assert_eq!(upstream.received().len(), 16);
 }
 
 #[test]
-fn a_bundle_that_takes_the_credential_away_ends_what_is_under_way_with_it() {
-    let node = Node::with(plan());
-    let who = server_config(&nova_testkit::issue(&node.web, "spiffe://web/bearer", "bearer.test"));
+fn revocation_aborts_in_flight_request() {
+    let node = Node::start_with(plan());
+    let tls_config = server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test"));
     let _upstream = Upstream::start(&address(&node, "bearer"), move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&who)) else { return };
+        let Ok(server) = ServerConnection::new(Arc::clone(&tls_config)) else { return };
         let mut stream = StreamOwned::new(server, stream);
         let _ = read_request(&mut stream);
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\npiece\r\n");
         let _ = stream.read(&mut [0]);
     });
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send(get("bearer.test", "/v1/x", ""));
     assert!(read_head(&mut link).expect("a head").contains(" 200 "));
     node.publish(&rows::edit_rule(&rules(""), "to-bearer", json!({"credential": null})));
     link.wait_closed();
-    node.audited_once(|line| is(line, &[("credential", "bearer"), ("close", "policy_revoked")]));
+    node.wait_for_record(|record| has_fields(record, &[("credential", "bearer"), ("close", "policy_revoked")]));
 }
 
 #[test]
-fn a_websocket_gets_no_credential_and_takes_no_placeholder_with_it() {
-    let sockets = "- {id: sockets, tenant: t, from: {workload: x}, to: {external: echo.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}, http: {methods: [GET], paths: [/chat]}, upgrade: [websocket]}\n";
-    let node = Node::with(Plan { rules: rules(sockets), ..plan() });
+fn denies_placeholders_in_websocket_upgrade() {
+    let websocket_rule = "- {id: sockets, tenant: t, from: {workload: x}, to: {external: echo.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}, http: {methods: [GET], paths: [/chat]}, upgrade: [websocket]}\n";
+    let node = Node::start_with(NodeOptions { rules: rules(websocket_rule), ..plan() });
     let hosts = ["bearer", "header", "filled"].map(|name| upstream(&node, name));
     let echo = upstream(&node, "echo");
     let handshake = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     // A rule with a credential but without `upgrade` grants no handshake.
     for name in ["bearer", "header", "filled"] {
-        let own = format!("{handshake}Authorization: Token nova_credential_filled\r\n");
-        let answer = ask(&node, &get(&format!("{name}.test"), "/v1/x", &own));
-        assert_eq!(answer.status, 403, "{name}: {answer:?}");
+        let app_headers = format!("{handshake}Authorization: Token nova_credential_filled\r\n");
+        let response = send_request(&node, &get(&format!("{name}.test"), "/v1/x", &app_headers));
+        assert_eq!(response.status, 403, "{name}: {response:?}");
     }
     assert!(hosts.iter().all(|host| host.accepted() == 0));
     // Where a rule grants the WebSocket and has no credential, a placeholder is as wrong as anywhere.
     for field in ["Authorization: Bearer nova_credential_filled", "Sec-WebSocket-Protocol: nova_credential_bearer"] {
-        let answer = ask(&node, &get("echo.test", "/chat", &format!("{handshake}{field}\r\n")));
-        assert_eq!(answer.status, 403, "{field}: {answer:?}");
+        let response = send_request(&node, &get("echo.test", "/chat", &format!("{handshake}{field}\r\n")));
+        assert_eq!(response.status, 403, "{field}: {response:?}");
     }
-    let answer = ask(&node, &get("echo.test", "/chat?key=nova_credential_filled", handshake));
-    assert_eq!(answer.status, 403, "{answer:?}");
-    node.audited(3, |line| requests(line) && is(line, &[("rule", "sockets"), ("detail", "placeholder")]));
+    let response = send_request(&node, &get("echo.test", "/chat?key=nova_credential_filled", handshake));
+    assert_eq!(response.status, 403, "{response:?}");
+    node.wait_for_records(3, |record| is_egress_request(record) && has_fields(record, &[("rule", "sockets"), ("detail", "placeholder")]));
     assert_eq!(echo.accepted(), 0);
     // What the app knows by itself is its own affair.
-    let answer = ask(&node, &get("echo.test", "/chat", &format!("{handshake}Authorization: Bearer own\r\n")));
-    assert_eq!((answer.status, echo.seen().len()), (200, 1), "{answer:?}");
-    assert_eq!(header(&echo.seen()[0], "authorization").as_deref(), Some("Bearer own"));
-    assert_eq!(header(&echo.seen()[0], "upgrade").as_deref(), Some("websocket"));
+    let response = send_request(&node, &get("echo.test", "/chat", &format!("{handshake}Authorization: Bearer own\r\n")));
+    assert_eq!((response.status, echo.received().len()), (200, 1), "{response:?}");
+    assert_eq!(header(&echo.received()[0], "authorization").as_deref(), Some("Bearer own"));
+    assert_eq!(header(&echo.received()[0], "upgrade").as_deref(), Some("websocket"));
 }
 
 #[test]
-fn a_call_whose_grant_ended_while_its_body_was_read_does_not_go() {
-    let node = Node::with(plan());
+fn reauthorizes_after_buffering_body() {
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "db");
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 5"));
     let head = read_head(&mut link).expect("it is decided, and its body is wanted");
     assert!(head.starts_with("HTTP/1.1 100"), "{head}");
-    let less = json!({"http": {"methods": ["GET"], "paths": null}});
-    node.publish(&rows::edit_rule(&rules(""), "to-db", less));
+    let get_only = json!({"http": {"methods": ["GET"], "paths": null}});
+    node.publish(&rows::edit_rule(&rules(""), "to-db", get_only));
     link.send("hello");
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 403);
-    node.audited_once(|line| requests(line) && is(line, &[("verdict", "deny"), ("reason", "policy_revoked")]));
+    assert_eq!(read_response(&mut link).expect("an answer").status, 403);
+    node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("verdict", "deny"), ("reason", "policy_revoked")]));
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
 fn bodies_may_quote_placeholders() {
-    let node = Node::with(plan());
+    let node = Node::start_with(plan());
     let prompt = r#"{"prompt": "KEY=nova_credential_filled nova_credential_bearer nova_credential_undeclared"}"#;
     for name in ["echo", "bearer", "aws"] {
         let upstream = upstream(&node, name);
         assert_eq!(
-            ask(&node, &post(&format!("{name}.test"), "Content-Type: application/json\r\n", prompt)).status,
+            send_request(&node, &post(&format!("{name}.test"), "Content-Type: application/json\r\n", prompt)).status,
             200
         );
-        assert!(upstream.seen()[0].ends_with(prompt), "{name}");
+        assert!(upstream.received()[0].ends_with(prompt), "{name}");
     }
 }

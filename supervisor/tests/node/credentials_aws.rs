@@ -1,101 +1,101 @@
 //! Requests to AWS as they arrive there, checked as a server checks them: the signature is made again from the bytes that came.
 
 use aws_lc_rs::{digest, hmac};
-use nova_testkit::{Node, header, is};
+use nova_testkit::{Node, header, has_fields};
 
-use crate::credentials_support::{AWS, SESSION, ask, get, plan, post, upstream};
+use crate::credentials_support::{AWS, SESSION, send_request, get, plan, post, upstream};
 
 fn sha256(text: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
 /// What `Authorization` must say of this request, in the words of the documentation of Signature Version 4.
-fn expected(request: &str, payload: &str, service: &str, path: &str, query: &str) -> String {
+fn expected_authorization(request: &str, payload: &str, service: &str, path: &str, query: &str) -> String {
     let field = |name: &str| header(request, name).unwrap_or_default();
     let authorization = field("authorization");
-    let signed = authorization.split("SignedHeaders=").nth(1).and_then(|rest| rest.split(',').next()).expect("a list");
-    let lines: String = signed.split(';').map(|name| format!("{name}:{}\n", field(name))).collect();
+    let signed_headers = authorization.split("SignedHeaders=").nth(1).and_then(|rest| rest.split(',').next()).expect("a list");
+    let canonical_headers: String = signed_headers.split(';').map(|name| format!("{name}:{}\n", field(name))).collect();
     let method = request.split(' ').next().expect("a method");
-    let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{signed}\n{payload}");
+    let canonical = format!("{method}\n{path}\n{query}\n{canonical_headers}\n{signed_headers}\n{payload}");
     let (time, scope) =
         (field("x-amz-date"), format!("{}/eu-west-1/{service}/aws4_request", &field("x-amz-date")[..8]));
-    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
+    let string_to_sign = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
     format!(
-        "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/{scope}, SignedHeaders={signed}, Signature={}",
-        sign(&scope, &text)
+        "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/{scope}, SignedHeaders={signed_headers}, Signature={}",
+        sign(&scope, &string_to_sign)
     )
 }
 
-fn sign(scope: &str, text: &str) -> String {
+fn sign(scope: &str, string_to_sign: &str) -> String {
     let mut key = format!("AWS4{AWS}").into_bytes();
-    for part in scope.split('/').chain([text]) {
+    for part in scope.split('/').chain([string_to_sign]) {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
     }
     hex::encode(key)
 }
 
 #[test]
-fn s3_gets_uploads_as_they_come_with_a_signature_over_the_head() {
-    let node = Node::with(plan());
+fn streams_s3_upload_with_unsigned_payload() {
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "aws");
-    let mut link = node.proxy(nova_testkit::X);
+    let mut link = node.connect_proxy(nova_testkit::POD_X);
     link.send(
         "PUT http://aws.test:9443/v1/a%20b?x=1&b=%2f HTTP/1.1\r\nHost: aws.test:9443\r\nAuthorization: AWS4-HMAC-SHA256 own\r\n\
          X-Amz-Meta-A:  two   words \r\nX-Amz-Security-Token: own\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
     );
-    assert_eq!(nova_testkit::read_answer(&mut link).expect("an answer").status, 200);
-    let seen = upstream.seen().remove(0);
-    let authorization = header(&seen, "authorization").expect("signed");
+    assert_eq!(nova_testkit::read_response(&mut link).expect("an answer").status, 200);
+    let request = upstream.received().remove(0);
+    let authorization = header(&request, "authorization").expect("signed");
     assert!(
         authorization.contains("SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-meta-a,"),
         "{authorization}"
     );
-    assert_eq!(header(&seen, "x-amz-content-sha256").as_deref(), Some("UNSIGNED-PAYLOAD"));
-    assert_eq!(header(&seen, "x-amz-security-token"), None, "the app's own token goes");
-    let trimmed = seen.replace("two   words", "two words");
-    assert_eq!(authorization, expected(&trimmed, "UNSIGNED-PAYLOAD", "s3", "/v1/a%20b", "b=%2F&x=1"));
+    assert_eq!(header(&request, "x-amz-content-sha256").as_deref(), Some("UNSIGNED-PAYLOAD"));
+    assert_eq!(header(&request, "x-amz-security-token"), None, "the app's own token goes");
+    let trimmed = request.replace("two   words", "two words");
+    assert_eq!(authorization, expected_authorization(&trimmed, "UNSIGNED-PAYLOAD", "s3", "/v1/a%20b", "b=%2F&x=1"));
 }
 
 #[test]
-fn other_services_get_a_signature_over_the_whole_body_which_is_read_within_its_bound() {
-    let node = Node::with(plan());
+fn signs_buffered_body_for_other_services() {
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "db");
     let json = "Content-Type: application/x-amz-json-1.0\r\nX-Amz-Target: T.Get\r\n";
-    let answer = ask(&node, &post("db.test", json, r#"{"TableName": "t"}"#));
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(ask(&node, &get("db.test", "/v1/x", "")).status, 200);
-    for (seen, body) in upstream.seen().iter().zip([r#"{"TableName": "t"}"#, ""]) {
-        assert_eq!(header(seen, "x-amz-security-token").as_deref(), Some(SESSION));
+    let response = send_request(&node, &post("db.test", json, r#"{"TableName": "t"}"#));
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(send_request(&node, &get("db.test", "/v1/x", "")).status, 200);
+    for (request, body) in upstream.received().iter().zip([r#"{"TableName": "t"}"#, ""]) {
+        assert_eq!(header(request, "x-amz-security-token").as_deref(), Some(SESSION));
         assert_eq!(
-            header(seen, "authorization"),
-            Some(expected(seen, &sha256(body), "dynamodb", "/v1/x", "")),
-            "{seen}"
+            header(request, "authorization"),
+            Some(expected_authorization(request, &sha256(body), "dynamodb", "/v1/x", "")),
+            "{request}"
         );
-        assert!(seen.ends_with(&format!("\r\n\r\n{body}")), "{seen}");
+        assert!(request.ends_with(&format!("\r\n\r\n{body}")), "{request}");
     }
     let events = "X-Amz-Content-Sha256: STREAMING-AWS4-HMAC-SHA256-EVENTS\r\n";
-    assert_eq!(ask(&node, &post("db.test", events, "x")).status, 403);
-    node.audited_once(|line| is(line, &[("detail", "credential_chunk_signatures"), ("credential", "db")]));
-    assert_eq!(upstream.seen().len(), 2);
+    assert_eq!(send_request(&node, &post("db.test", events, "x")).status, 403);
+    node.wait_for_record(|record| has_fields(record, &[("detail", "credential_chunk_signatures"), ("credential", "db")]));
+    assert_eq!(upstream.received().len(), 2);
 }
 
 #[test]
 fn signs_large_bodies_up_to_the_limit() {
-    let node = Node::with(plan());
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "db");
     let image = "x".repeat(2 << 20);
-    assert_eq!(ask(&node, &post("db.test", "", &image)).status, 200);
-    let seen = upstream.seen().remove(0);
-    assert_eq!(header(&seen, "authorization"), Some(expected(&seen, &sha256(&image), "dynamodb", "/v1/x", "")));
-    let response = ask(&node, &post("db.test", "", "").replace("Length: 0", "Length: 40000000"));
+    assert_eq!(send_request(&node, &post("db.test", "", &image)).status, 200);
+    let request = upstream.received().remove(0);
+    assert_eq!(header(&request, "authorization"), Some(expected_authorization(&request, &sha256(&image), "dynamodb", "/v1/x", "")));
+    let response = send_request(&node, &post("db.test", "", "").replace("Length: 0", "Length: 40000000"));
     assert!(response.status == 413 && response.text().contains("max_buffered_body_bytes"), "{response:?}");
-    node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "body_too_large")]));
+    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "body_too_large")]));
 }
 
 #[test]
 fn announced_length_allocates_nothing() {
-    let node = Node::with(plan());
-    let mut link = node.proxy(nova_testkit::X);
+    let node = Node::start_with(plan());
+    let mut link = node.connect_proxy(nova_testkit::POD_X);
     link.send(post("db.test", "Expect: 100-continue\r\n", "").replace("Length: 0", "Length: 30000000"));
     assert!(nova_testkit::read_head(&mut link).expect("a response").starts_with("HTTP/1.1 100"));
     let memory = node.endpoint("x").and_then(|endpoint| endpoint["memory"].as_u64()).expect("a size");
@@ -104,18 +104,18 @@ fn announced_length_allocates_nothing() {
 
 #[test]
 fn replaces_presigned_url_signature() {
-    let node = Node::with(plan());
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "aws");
     for query in [
         "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=nova_credential_aws&versionId=1&X-Amz-Signature=00",
         "versionId=1&AWSAccessKeyId=dummy&Signature=00&Expires=1",
     ] {
-        assert_eq!(ask(&node, &get("aws.test", &format!("/v1/a?{query}"), "")).status, 200);
-        let seen = upstream.seen().pop().expect("a request");
-        assert!(seen.starts_with("GET /v1/a?versionId=1 "), "{seen}");
+        assert_eq!(send_request(&node, &get("aws.test", &format!("/v1/a?{query}"), "")).status, 200);
+        let request = upstream.received().pop().expect("a request");
+        assert!(request.starts_with("GET /v1/a?versionId=1 "), "{request}");
         assert_eq!(
-            header(&seen, "authorization"),
-            Some(expected(&seen, "UNSIGNED-PAYLOAD", "s3", "/v1/a", "versionId=1"))
+            header(&request, "authorization"),
+            Some(expected_authorization(&request, "UNSIGNED-PAYLOAD", "s3", "/v1/a", "versionId=1"))
         );
     }
 }
@@ -123,16 +123,16 @@ fn replaces_presigned_url_signature() {
 #[test]
 fn replaces_chunk_signatures() {
     const PAYLOAD: &str = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD";
-    let node = Node::with(plan());
+    let node = Node::start_with(plan());
     let upstream = upstream(&node, "aws");
     let body =
         |first: &str, last: &str| format!("5;chunk-signature={first}\r\nhello\r\n0;chunk-signature={last}\r\n\r\n");
     let (headers, dummy) = (format!("X-Amz-Content-Sha256: {PAYLOAD}\r\n"), "0".repeat(64));
-    assert_eq!(ask(&node, &post("aws.test", &headers, &body(&dummy, &dummy))).status, 200);
-    let seen = upstream.seen().remove(0);
-    let authorization = expected(&seen, PAYLOAD, "s3", "/v1/x", "");
-    assert_eq!(header(&seen, "authorization").as_ref(), Some(&authorization));
-    let time = header(&seen, "x-amz-date").expect("a date");
+    assert_eq!(send_request(&node, &post("aws.test", &headers, &body(&dummy, &dummy))).status, 200);
+    let request = upstream.received().remove(0);
+    let authorization = expected_authorization(&request, PAYLOAD, "s3", "/v1/x", "");
+    assert_eq!(header(&request, "authorization").as_ref(), Some(&authorization));
+    let time = header(&request, "x-amz-date").expect("a date");
     let scope = format!("{}/eu-west-1/s3/aws4_request", &time[..8]);
     let chunk = |previous: &str, data: &str| {
         sign(
@@ -141,8 +141,8 @@ fn replaces_chunk_signatures() {
         )
     };
     let first = chunk(&authorization[authorization.len() - 64..], "hello");
-    assert!(seen.ends_with(&body(&first, &chunk(&first, ""))), "{seen}");
+    assert!(request.ends_with(&body(&first, &chunk(&first, ""))), "{request}");
 
-    assert_eq!(ask(&node, &post("aws.test", &headers, "not chunks\r\n")).status, 403);
-    node.audited_once(|line| is(line, &[("detail", "credential_chunk_signatures")]));
+    assert_eq!(send_request(&node, &post("aws.test", &headers, "not chunks\r\n")).status, 403);
+    node.wait_for_record(|record| has_fields(record, &[("detail", "credential_chunk_signatures")]));
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use nova_testkit::{self, Answer, Link, Node, Plan, Upstream, X, is, read_answer};
+use nova_testkit::{self, HttpResponse, GuestStream, Node, NodeOptions, Upstream, POD_X, has_fields, read_response};
 use serde_json::{Value, json};
 
 /// Values that are nowhere else in any test, so that finding one means that it leaked.
@@ -15,34 +15,34 @@ pub(crate) const BASIC: &str = "robot:basic-value-88e1aa";
 pub(crate) const QUERY: &str = "query-value-c0ffee&=";
 pub(crate) const AWS: &str = "aws-value-wJalrXUtnFEMI-41";
 pub(crate) const SESSION: &str = "session-value-99ab17";
-pub(crate) const FILLED: &str = "filled-\"value\"-2b6d90";
+pub(crate) const PLACEHOLDER_SECRET: &str = "filled-\"value\"-2b6d90";
 
 /// Name of a credential, what its file holds, and its form in the rules.
-pub(crate) const ALL: [(&str, &str, &str); 7] = [
+pub(crate) const CREDENTIALS: [(&str, &str, &str); 7] = [
     ("bearer", BEARER, "form: bearer"),
     ("header", HEADER, "form: header, header: x-api-key"),
     ("basic", BASIC, "form: basic"),
     ("query", QUERY, "form: query, parameter: key"),
     ("aws", "", "form: sigv4, region: eu-west-1, service: s3"),
     ("db", "", "form: sigv4, region: eu-west-1, service: dynamodb"),
-    ("filled", FILLED, "form: placeholder, header: authorization, parameter: key, body: [json]"),
+    ("filled", PLACEHOLDER_SECRET, "form: placeholder, header: authorization, parameter: key, body: [json]"),
 ];
 
 /// `<credential>.test` is at `NET.81` and following.
 pub(crate) fn address(node: &Node, name: &str) -> String {
-    let at = ALL.iter().position(|(known, ..)| *known == name).expect("a credential");
-    format!("{}:9443", node.ip(81 + u8::try_from(at).expect("few")))
+    let index = CREDENTIALS.iter().position(|(known, ..)| *known == name).expect("a credential");
+    format!("{}:9443", node.ip(81 + u8::try_from(index).expect("few")))
 }
 
 /// Rules for all of them, and `more` rows. `echo.test` is granted without a credential, `audit.test` only audits.
-pub(crate) fn rules(more: &str) -> String {
+pub(crate) fn rules(extra_rules: &str) -> String {
     let mut text = "external_cas: [{name: web-ca, pem_file: web-ca.pem}]\ncredentials:\n".to_owned();
-    for (name, _, form) in ALL {
+    for (name, _, form) in CREDENTIALS {
         text += &format!("- {{name: {name}, {form}, hosts: [{name}.test], owner: security}}\n");
     }
     text += "rules:\n";
     let to = |host: &str| format!("to: {{external: {host}, port: 9443, ca: web-ca, addresses: [NET.0/24]}}");
-    for (name, ..) in ALL {
+    for (name, ..) in CREDENTIALS {
         let http = "http: {methods: [GET, POST, PUT], paths: ['/v1/**']}";
         text += &format!(
             "- {{id: to-{name}, tenant: t, from: {{workload: x}}, {}, {http}, credential: {name}}}\n",
@@ -56,91 +56,91 @@ pub(crate) fn rules(more: &str) -> String {
         to("audit.test")
     );
     text += "- {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET]}}\n";
-    text + more
+    text + extra_rules
 }
 
 /// x may use all of them.
-pub(crate) fn plan() -> Plan {
+pub(crate) fn plan() -> NodeOptions {
     let mut hosts: Vec<(String, String)> =
-        ALL.iter().zip(81..).map(|((name, ..), n)| (format!("{name}.test"), format!("NET.{n}"))).collect();
+        CREDENTIALS.iter().zip(81..).map(|((name, ..), n)| (format!("{name}.test"), format!("NET.{n}"))).collect();
     hosts.extend([("echo.test".to_owned(), "NET.91".to_owned()), ("audit.test".to_owned(), "NET.92".to_owned())]);
     let dependency = json!({"host": "bearer.test", "port": 9443, "guest_ip": "127.0.1.3"});
-    let more = json!({"credentials": ALL.map(|(name, ..)| name), "dependencies": {"bearer.test": dependency}});
-    Plan {
+    let overrides = json!({"credentials": CREDENTIALS.map(|(name, ..)| name), "dependencies": {"bearer.test": dependency}});
+    NodeOptions {
         rules: rules(""),
         hosts,
         sections: "[credentials]\ndir = \"secrets\"\n".to_owned(),
         prepare: |dir, _| {
             fs::create_dir(dir.join("secrets")).expect("made");
-            for (name, value, _) in ALL {
+            for (name, value, _) in CREDENTIALS {
                 if !value.is_empty() {
-                    put(dir, name, value);
+                    write_secret(dir, name, value);
                 }
             }
             let keys = format!("{{\"access_key_id\": \"AKIDEXAMPLE\", \"secret_access_key\": \"{AWS}\"}}");
-            put(dir, "aws", &keys);
-            put(dir, "db", &keys.replace('}', &format!(", \"session_token\": \"{SESSION}\"}}")));
+            write_secret(dir, "aws", &keys);
+            write_secret(dir, "db", &keys.replace('}', &format!(", \"session_token\": \"{SESSION}\"}}")));
         },
-        ..Plan::default().edit_endpoint("x", more)
+        ..NodeOptions::default().edit_endpoint("x", overrides)
     }
 }
 
 /// x may use all of them but one.
-pub(crate) fn plan_without(credential: &str) -> Plan {
-    let others: Vec<_> = ALL.iter().map(|(name, ..)| *name).filter(|name| *name != credential).collect();
+pub(crate) fn plan_without(credential: &str) -> NodeOptions {
+    let others: Vec<_> = CREDENTIALS.iter().map(|(name, ..)| *name).filter(|name| *name != credential).collect();
     plan().edit_endpoint("x", json!({"credentials": others}))
 }
 
 /// Writes a value in one step.
-pub(crate) fn put(dir: &Path, name: &str, value: &str) {
-    let (beside, file) = (dir.join("secrets/.new"), dir.join("secrets").join(name));
-    fs::write(&beside, value).expect("written");
-    fs::set_permissions(&beside, fs::Permissions::from_mode(0o400)).expect("allowed");
-    fs::rename(beside, file).expect("renamed");
+pub(crate) fn write_secret(dir: &Path, name: &str, value: &str) {
+    let (temp_file, file) = (dir.join("secrets/.new"), dir.join("secrets").join(name));
+    fs::write(&temp_file, value).expect("written");
+    fs::set_permissions(&temp_file, fs::Permissions::from_mode(0o400)).expect("allowed");
+    fs::rename(temp_file, file).expect("renamed");
 }
 
 /// The destination of a credential, with a good certificate.
 pub(crate) fn upstream(node: &Node, name: &str) -> Upstream {
     let host = format!("{name}.test");
-    let who = nova_testkit::issue(&node.web, &format!("spiffe://web/{name}"), &host);
+    let identity = nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &host);
     let address = match name {
         "echo" => format!("{}:9443", node.ip(91)),
         "audit" => format!("{}:9443", node.ip(92)),
         name => address(node, name),
     };
-    Upstream::https(&address, &who)
+    Upstream::https(&address, &identity)
 }
 
-pub(crate) fn get(host: &str, target: &str, fields: &str) -> String {
-    format!("GET http://{host}:9443{target} HTTP/1.1\r\nHost: {host}:9443\r\n{fields}\r\n")
+pub(crate) fn get(host: &str, target: &str, headers: &str) -> String {
+    format!("GET http://{host}:9443{target} HTTP/1.1\r\nHost: {host}:9443\r\n{headers}\r\n")
 }
 
-pub(crate) fn post(host: &str, fields: &str, body: &str) -> String {
+pub(crate) fn post(host: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!(
-        "POST http://{host}:9443/v1/x HTTP/1.1\r\nHost: {host}:9443\r\nContent-Length: {length}\r\n{fields}\r\n{body}"
+        "POST http://{host}:9443/v1/x HTTP/1.1\r\nHost: {host}:9443\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
     )
 }
 
-pub(crate) fn ask(node: &Node, request: &str) -> Answer {
-    answer(&mut node.proxy(X), request)
+pub(crate) fn send_request(node: &Node, request: &str) -> HttpResponse {
+    round_trip(&mut node.connect_proxy(POD_X), request)
 }
 
-pub(crate) fn answer(link: &mut Link, request: &str) -> Answer {
+pub(crate) fn round_trip(link: &mut GuestStream, request: &str) -> HttpResponse {
     // The rest of a body that is refused is read for a second only.
     let _ = link.write_all(request.as_bytes());
-    read_answer(link).expect("an answer")
+    read_response(link).expect("an answer")
 }
 
-pub(crate) fn requests(line: &Value) -> bool {
-    is(line, &[("direction", "egress"), ("kind", "request")])
+pub(crate) fn is_egress_request(record: &Value) -> bool {
+    has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }
 
 /// What is told of a refusal, without what may differ.
-pub(crate) fn bare(answer: &Answer, asked: &str) -> String {
+pub(crate) fn normalize_denial(response: &HttpResponse, request_text: &str) -> String {
     // The length is that of the caller's own words.
-    let differs =
+    let is_variable =
         |line: &str| ["date:", "content-length:"].iter().any(|name| line.to_ascii_lowercase().starts_with(name));
-    let head: String = answer.head.lines().filter(|line| !differs(line)).collect();
-    format!("{head}{}", answer.text()).replace(&answer.decision_id(), "ID").replace(asked, "CALL")
+    let head: String = response.head.lines().filter(|line| !is_variable(line)).collect();
+    format!("{head}{}", response.text()).replace(&response.decision_id(), "ID").replace(request_text, "CALL")
 }

@@ -61,11 +61,11 @@ done
 "#;
 
 /// What a script says on such a machine.
-fn after_boot(script: &str) -> String {
+fn run_after_boot(script: &str) -> String {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let output = Command::new("unshare")
         .args(["--mount", "--net", "--", "sh", "-euc", &format!("exec 2>&1\n{BOOT}{script}"), "sh"])
-        .arg(nova_testkit::supervisor())
+        .arg(nova_testkit::supervisor_binary())
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output();
     String::from_utf8(output.expect("unshare runs").stdout).expect("UTF-8")
@@ -73,20 +73,20 @@ fn after_boot(script: &str) -> String {
 
 #[test]
 #[ignore = "root: needs root"]
-fn the_network_of_the_supervisors_lets_them_ping_and_never_forwards() {
+fn netns_allows_ping_and_disables_forwarding() {
     let script = "make_network; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
         make_network; ip netns exec nova sysctl -n net.ipv4.ip_forward net.ipv4.ping_group_range\n\
         ip -n nova link show up";
-    let said = after_boot(script);
-    assert!(said.starts_with("0\n990\t990\n") && said.contains(" lo: "), "{said}");
+    let output = run_after_boot(script);
+    assert!(output.starts_with("0\n990\t990\n") && output.contains(" lo: "), "{output}");
 }
 
 #[test]
 #[ignore = "root: needs root"]
-fn a_new_program_reads_the_configuration_as_the_user_of_the_instances() {
+fn upgrade_checks_config_as_service_user() {
     let upgrade =
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --patience 0 /run/new || :";
-    let said = after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
-    assert_eq!(said.matches("no mistakes\n").count(), 2, "{said}");
-    assert!(said.contains("a was not touched, because b could not take over"), "nobody runs: {said}");
+    let output = run_after_boot(&format!("make_network; make_folders\n{INSTANCES}{upgrade}"));
+    assert_eq!(output.matches("no mistakes\n").count(), 2, "{output}");
+    assert!(output.contains("a was not touched, because b could not take over"), "nobody runs: {output}");
 }

@@ -4,15 +4,15 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::secure::{Host, TlsServer, speaks};
+use nova_testkit::secure::{TlsUpstream, TlsServer, server_tls_config};
 use nova_testkit::{
-    HTTPS, Link, Node, Plan, X, is, read_answer, read_answer_to, read_head, read_request, svids, until,
+    HTTPS_PORT, GuestStream, Node, NodeOptions, POD_X, has_fields, read_response, read_response_with, read_head, read_request, svids, wait_until,
 };
 
-const WRAPPED: u16 = 7443;
-const ENDLESS: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
-const WHOLE: &str = "GET http://service-a.t.nova:8443/v1/orders/whole HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
-const SOCKETS: &str = "
+const TUNNEL_PORT: u16 = 7443;
+const STALLED_REQUEST: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
+const COMPLETE_REQUEST: &str = "GET http://service-a.t.nova:8443/v1/orders/whole HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
+const WEBSOCKET_RULE: &str = "
   - id: sockets
     tenant: t
     from: {workload: x}
@@ -20,67 +20,67 @@ const SOCKETS: &str = "
     http: {methods: [GET], paths: ['/ws/**']}
     upgrade: [websocket]
 ";
-const SOCKET: &str = "GET http://service-a.t.nova:8443/ws/room HTTP/1.1\r\nHost: service-a.t.nova:8443\r\nConnection: Upgrade\r\n\
+const UPGRADE_REQUEST: &str = "GET http://service-a.t.nova:8443/ws/room HTTP/1.1\r\nHost: service-a.t.nova:8443\r\nConnection: Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
-const SWITCH: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nfirst";
 
 /// Answers with `first`, and only those that ask for the whole get the rest.
-fn answer(tls: &mut TlsServer) {
+fn serve(tls: &mut TlsServer) {
     while let Ok(request) = read_request(tls) {
-        let rest = if request.contains("whole") { "-last" } else { "" };
-        let mut answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst{rest}");
+        let suffix = if request.contains("whole") { "-last" } else { "" };
+        let mut response = format!("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst{suffix}");
         if request.contains("/ws/") {
-            SWITCH.clone_into(&mut answer);
+            UPGRADE_RESPONSE.clone_into(&mut response);
         }
-        if tls.write_all(answer.as_bytes()).is_err() {
+        if tls.write_all(response.as_bytes()).is_err() {
             return;
         }
     }
 }
 
-fn ask_and_get_half(link: &mut Link, request: &str) {
+fn read_partial_response(link: &mut GuestStream, request: &str) {
     link.send(request);
     let head = read_head(link).expect("a head");
     assert!(head.starts_with("HTTP/1.1 200") || head.starts_with("HTTP/1.1 101"), "{head}");
-    let mut half = [0; 5];
-    link.read_exact(&mut half).expect("half of an answer");
-    assert_eq!(&half, b"first");
+    let mut prefix = [0; 5];
+    link.read_exact(&mut prefix).expect("half of an answer");
+    assert_eq!(&prefix, b"first");
 }
 
 #[test]
-fn tunnels_and_answers_of_a_workload_end_when_its_ca_is_trusted_no_more() {
+fn aborts_calls_when_callee_ca_is_removed() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
-    let plan = svids::plan();
-    let node = Node::with(Plan { hosts, rules: format!("{}{SOCKETS}", plan.rules), ..plan });
+    let plan = svids::node_config();
+    let node = Node::start_with(NodeOptions { hosts, rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan });
     // On another node, which has not heard of it yet and ends nothing by itself.
-    let served = speaks(&svids::of(&node.ca, "service-a"), &[]);
-    let [host, _wrapped] = [HTTPS, WRAPPED].map(|port| {
+    let server_config = server_tls_config(&svids::issue_for(&node.ca, "service-a"), &[]);
+    let [host, _tunnel_host] = [HTTPS_PORT, TUNNEL_PORT].map(|port| {
         let address = format!("{}:{port}", node.ip(70));
-        Host::start(&address, Arc::clone(&served), |_, mut tls| answer(&mut tls))
+        TlsUpstream::start(&address, Arc::clone(&server_config), |_, mut tls| serve(&mut tls))
     });
-    let (mut http, mut socket, mut tunnel) = (node.proxy(X), node.proxy(X), node.proxy(X));
-    ask_and_get_half(&mut http, ENDLESS);
-    ask_and_get_half(&mut socket, SOCKET);
+    let (mut http, mut websocket, mut tunnel) = (node.connect_proxy(POD_X), node.connect_proxy(POD_X), node.connect_proxy(POD_X));
+    read_partial_response(&mut http, STALLED_REQUEST);
+    read_partial_response(&mut websocket, UPGRADE_REQUEST);
     tunnel.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: service-a.t.nova:7443\r\n\r\n");
-    assert_eq!(read_answer_to(&mut tunnel, true).expect("an answer").status, 200);
-    ask_and_get_half(&mut tunnel, "GET / HTTP/1.1\r\nHost: a\r\n\r\n");
+    assert_eq!(read_response_with(&mut tunnel, true).expect("an answer").status, 200);
+    read_partial_response(&mut tunnel, "GET / HTTP/1.1\r\nHost: a\r\n\r\n");
 
-    let other = DevCa::generate().expect("a CA");
-    svids::put_file(node.dir.path(), "bundle.pem", other.certificate_pem().as_bytes());
-    assert!(http.is_closed() && socket.is_closed() && tunnel.is_closed(), "cut without another byte");
+    let new_ca = DevCa::generate().expect("a CA");
+    svids::write_file(node.dir.path(), "bundle.pem", new_ca.certificate_pem().as_bytes());
+    assert!(http.is_closed() && websocket.is_closed() && tunnel.is_closed(), "cut without another byte");
     for (kind, count) in [("request", 1), ("close", 2)] {
-        node.audited(count, |line| {
-            is(line, &[("kind", kind), ("direction", "egress"), ("close", "upstream_identity")])
+        node.wait_for_records(count, |record| {
+            has_fields(record, &[("kind", kind), ("direction", "egress"), ("close", "upstream_identity")])
         });
     }
 
     // Both have SVIDs of the new CA.
-    svids::put(node.dir.path(), "x", &svids::of(&other, "x"));
-    host.configure(speaks(&svids::of(&other, "service-a"), &[]));
-    until("a new call works", || {
-        let mut link = node.proxy(X);
-        link.send(WHOLE);
-        read_answer(&mut link).is_ok_and(|answer| answer.status == 200 && answer.text() == "first-last")
+    svids::write_pair(node.dir.path(), "x", &svids::issue_for(&new_ca, "x"));
+    host.set_config(server_tls_config(&svids::issue_for(&new_ca, "service-a"), &[]));
+    wait_until("a new call works", || {
+        let mut link = node.connect_proxy(POD_X);
+        link.send(COMPLETE_REQUEST);
+        read_response(&mut link).is_ok_and(|response| response.status == 200 && response.text() == "first-last")
     });
 }

@@ -3,15 +3,15 @@
 use std::process::Command;
 
 use nova_testkit::programs::installed;
-use nova_testkit::{Node, Plan, RULES};
+use nova_testkit::{Node, NodeOptions, RULES};
 
-const PLAIN: u16 = 8080;
+const PLAIN_PORT: u16 = 8080;
 
 #[test]
 #[ignore = "interop: needs h2spec"]
-fn h2spec_finds_no_fault_that_is_not_explained() {
+fn passes_h2spec() {
     let h2spec = installed("h2spec");
-    let node = Node::with(Plan {
+    let node = Node::start_with(NodeOptions {
         rules: format!(
             "{RULES}  - id: h2spec-to-a-plain
     tenant: t
@@ -20,23 +20,23 @@ fn h2spec_finds_no_fault_that_is_not_explained() {
     http: {{methods: [GET, HEAD, POST], paths: ['/**']}}
 "
         ),
-        ..Plan::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
+        ..NodeOptions::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
     });
     let output = Command::new(h2spec)
-        .args(["--timeout", "30", "--strict", "--port", &PLAIN.to_string(), "--host", &node.ip(21)])
+        .args(["--timeout", "30", "--strict", "--port", &PLAIN_PORT.to_string(), "--host", &node.ip(21)])
         .output()
         .expect("h2spec runs");
-    let text = String::from_utf8_lossy(&output.stdout);
-    let failures: Vec<&str> = text.lines().filter(|line| line.contains('\u{d7}')).map(str::trim).collect();
-    let totals = text.lines().rev().find(|line| line.contains(" passed, ")).unwrap_or_default();
-    assert!(totals.contains(" tests, ") && !totals.contains(" 0 passed"), "h2spec did not run:\n{text}");
-    let unexplained: Vec<_> =
-        failures.iter().filter(|failure| !EXPLAINED.iter().any(|(name, _)| failure.contains(name))).collect();
-    assert!(unexplained.is_empty(), "{unexplained:#?}\n{text}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let failures: Vec<&str> = stdout.lines().filter(|line| line.contains('\u{d7}')).map(str::trim).collect();
+    let totals = stdout.lines().rev().find(|line| line.contains(" passed, ")).unwrap_or_default();
+    assert!(totals.contains(" tests, ") && !totals.contains(" 0 passed"), "h2spec did not run:\n{stdout}");
+    let unexpected: Vec<_> =
+        failures.iter().filter(|failure| !EXPECTED_FAILURES.iter().any(|(name, _)| failure.contains(name))).collect();
+    assert!(unexpected.is_empty(), "{unexpected:#?}\n{stdout}");
 }
 
 /// Cases that fail, and why that is right.
-const EXPLAINED: &[(&str, &str)] = &[(
+const EXPECTED_FAILURES: &[(&str, &str)] = &[(
     "2: Sends invalid connection preface",
     "the port speaks both versions: what is no preface is HTTP/1, answered 400 in HTTP/1.1 and closed",
 )];

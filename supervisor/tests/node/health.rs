@@ -10,25 +10,25 @@ use nova_model::{Backend, HealthCheck, Mode, Port, PortTarget, PortTls, Protocol
 use nova_proto::ids::PortName;
 use nova_supervisor::dial;
 use nova_supervisor::endpoint::EndpointSpec;
-use nova_supervisor::net::guest::LinkPorts;
+use nova_supervisor::net::guest::AppConnector;
 use nova_supervisor::reason::Reason;
 use nova_testkit::endpoint::spec;
-use nova_testkit::h2::{END_HEADERS, Event, H2, HEADERS};
-use nova_testkit::{Guest, Link};
+use nova_testkit::h2::{END_HEADERS, Event, H2Conn, HEADERS};
+use nova_testkit::{FakeGuest, GuestStream};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// A guest with one port, whose app is what a test makes of it.
-struct Stand {
-    guest: Guest,
-    links: LinkPorts,
+struct Fixture {
+    guest: FakeGuest,
+    connector: AppConnector,
     spec: EndpointSpec,
     runtime: tokio::runtime::Runtime,
     dir: tempfile::TempDir,
 }
 
-impl Stand {
+impl Fixture {
     fn new(half_close: bool) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let port = Port {
@@ -45,63 +45,63 @@ impl Stand {
         let mut spec = spec("service-a", "dev.invalid");
         spec.guest.backend = Backend::Hybrid { file: "v.sock".to_owned(), vmm_uid: None, half_close };
         spec.workload.ports = vec![port];
-        let guest = Guest::start(&dir.path().join(spec.pod_uid.as_str()), !half_close);
-        let links = LinkPorts { root: dir.path().to_owned(), guest_port: 15_000, sockets: Arc::default() };
+        let guest = FakeGuest::start(&dir.path().join(spec.pod_uid.as_str()), !half_close);
+        let connector = AppConnector { root: dir.path().to_owned(), guest_port: 15_000, sockets: Arc::default() };
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        Self { guest, links, spec, runtime: runtime.expect("a runtime"), dir }
+        Self { guest, connector, spec, runtime: runtime.expect("a runtime"), dir }
     }
 
     /// The same port, asked for `/ready`.
-    fn asked_by_http(half_close: bool) -> Self {
-        let mut stand = Self::new(half_close);
-        stand.spec.workload.ports[0].health = HealthCheck::Http("/ready".to_owned());
-        stand
+    fn with_http_check(half_close: bool) -> Self {
+        let mut fixture = Self::new(half_close);
+        fixture.spec.workload.ports[0].health = HealthCheck::Http("/ready".to_owned());
+        fixture
     }
 
     /// Takes the muxer's place.
-    fn muxer(&self) -> UnixListener {
+    fn replace_muxer(&self) -> UnixListener {
         let path = self.dir.path().join(self.spec.pod_uid.as_str()).join("v.sock");
         std::fs::remove_file(&path).expect("the muxer's");
         UnixListener::bind(path).expect("bound")
     }
 
     fn check(&self) -> Result<(), Reason> {
-        self.check_within(nova_testkit::PATIENCE)
+        self.check_within(nova_testkit::TIMEOUT)
     }
 
     fn check_within(&self, timeout: Duration) -> Result<(), Reason> {
-        let check = dial::health(&self.links, &self.spec, &self.spec.workload.ports[0], timeout);
-        self.runtime.block_on(check).map_err(|unwell| unwell.reason)
+        let check = dial::check_health(&self.connector, &self.spec, &self.spec.workload.ports[0], timeout);
+        self.runtime.block_on(check).map_err(|failure| failure.reason)
     }
 
     /// A server of gRPC in the guest, with the health service that tonic brings along.
-    fn real_server(&self) -> HealthReporter {
-        self.real_server_behind(|_| true)
+    fn start_grpc_server(&self) -> HealthReporter {
+        self.start_filtered_grpc_server(|_| true)
     }
 
     /// The same, for connections that `admit` lets through.
-    fn real_server_behind(&self, admit: fn(&mut Link) -> bool) -> HealthReporter {
+    fn start_filtered_grpc_server(&self, admit: fn(&mut GuestStream) -> bool) -> HealthReporter {
         let (reporter, service) = tonic_health::server::health_reporter();
         let listener = self.runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("loopback");
-        let to = listener.local_addr().expect("bound");
+        let address = listener.local_addr().expect("bound");
         let incoming = TcpListenerStream::new(listener);
         self.runtime.spawn(async move {
-            let _ended = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
+            let _result = tonic::transport::Server::builder().serve_with_incoming(service, incoming).await;
         });
         self.guest.serve(move |mut link, _| {
             if admit(&mut link) {
-                relay(link, to);
+                relay(link, address);
             }
         });
         reporter
     }
 
-    fn say(&self, reporter: &HealthReporter, service: &str, status: ServingStatus) {
+    fn set_status(&self, reporter: &HealthReporter, service: &str, status: ServingStatus) {
         self.runtime.block_on(reporter.set_service_status(service, status));
     }
 
     /// An app that answers each call with this head, this body and these trailers.
-    fn app(
+    fn serve_grpc_response(
         &self,
         head: &'static [(&'static str, &'static str)],
         body: Vec<u8>,
@@ -109,8 +109,8 @@ impl Stand {
     ) {
         let body = Arc::new(body);
         self.guest.serve(move |link, _| {
-            let Ok(mut h2) = H2::server(link) else { return };
-            while let Ok(event) = h2.event() {
+            let Ok(mut h2) = H2Conn::server(link) else { return };
+            while let Ok(event) = h2.next_event() {
                 let (Event::Headers { stream, end: true, .. } | Event::Data { stream, end: true, .. }) = event else {
                     continue;
                 };
@@ -127,20 +127,20 @@ impl Stand {
 }
 
 /// What the relay in a guest does: bytes both ways, each with its own end.
-fn relay(link: Link, to: SocketAddr) {
-    let mut app = TcpStream::connect(to).expect("the server listens");
-    let (mut from_app, mut from_link, mut to_link) = (app.try_clone().expect("a descriptor"), link.another(), link);
-    let back = std::thread::spawn(move || {
+fn relay(link: GuestStream, address: SocketAddr) {
+    let mut app = TcpStream::connect(address).expect("the server listens");
+    let (mut from_app, mut from_link, mut to_link) = (app.try_clone().expect("a descriptor"), link.duplicate(), link);
+    let reverse_copy = std::thread::spawn(move || {
         let _ = std::io::copy(&mut from_app, &mut to_link);
         to_link.finish();
     });
     let _ = std::io::copy(&mut from_link, &mut app);
     let _ = app.shutdown(std::net::Shutdown::Write);
-    let _ = back.join();
+    let _ = reverse_copy.join();
 }
 
-const OK: &[(&str, &str)] = &[(":status", "200"), ("content-type", "application/grpc")];
-const FINE: &[(&str, &str)] = &[("grpc-status", "0")];
+const OK_HEAD: &[(&str, &str)] = &[(":status", "200"), ("content-type", "application/grpc")];
+const OK_TRAILERS: &[(&str, &str)] = &[("grpc-status", "0")];
 
 /// A message as gRPC frames it.
 fn framed(message: &[u8]) -> Vec<u8> {
@@ -149,156 +149,156 @@ fn framed(message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_real_server_is_healthy_while_it_says_serving_and_only_then() {
+fn grpc_check_requires_serving_status() {
     for half_close in [true, false] {
-        let stand = Stand::new(half_close);
-        let mut reporter = stand.real_server();
-        assert_eq!(stand.check(), Ok(()));
+        let fixture = Fixture::new(half_close);
+        let mut reporter = fixture.start_grpc_server();
+        assert_eq!(fixture.check(), Ok(()));
         // What one of its services says is not what the server says.
-        stand.say(&reporter, "orders.v1.Orders", ServingStatus::NotServing);
-        assert_eq!(stand.check(), Ok(()));
-        stand.say(&reporter, "", ServingStatus::NotServing);
-        assert_eq!(stand.check(), Err(Reason::GuestRefused));
-        stand.say(&reporter, "", ServingStatus::Unknown);
-        assert_eq!(stand.check(), Err(Reason::GuestRefused));
-        stand.say(&reporter, "", ServingStatus::Serving);
-        assert_eq!(stand.check(), Ok(()));
+        fixture.set_status(&reporter, "orders.v1.Orders", ServingStatus::NotServing);
+        assert_eq!(fixture.check(), Ok(()));
+        fixture.set_status(&reporter, "", ServingStatus::NotServing);
+        assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+        fixture.set_status(&reporter, "", ServingStatus::Unknown);
+        assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+        fixture.set_status(&reporter, "", ServingStatus::Serving);
+        assert_eq!(fixture.check(), Ok(()));
         // UNIMPLEMENTED or NOT_FOUND: nobody says that it is well.
-        stand.runtime.block_on(reporter.clear_service_status(""));
-        assert_eq!(stand.check(), Err(Reason::GuestRefused));
+        fixture.runtime.block_on(reporter.clear_service_status(""));
+        assert_eq!(fixture.check(), Err(Reason::GuestRefused));
     }
 }
 
 #[test]
-fn what_is_no_answer_of_the_health_service_is_no_health() {
-    let stand = Stand::new(true);
+fn grpc_check_rejects_invalid_responses() {
+    let fixture = Fixture::new(true);
     let serving = || framed(&[8, 1]);
-    stand.app(OK, serving(), FINE);
-    assert_eq!(stand.check(), Ok(()), "the app of this test can answer rightly");
+    fixture.serve_grpc_response(OK_HEAD, serving(), OK_TRAILERS);
+    assert_eq!(fixture.check(), Ok(()), "the app of this test can answer rightly");
     let mut compressed = serving();
     compressed[0] = 1;
-    let wrong: [(&'static [_], Vec<u8>, &'static [_]); 11] = [
-        (&[(":status", "200"), ("content-type", "text/html")], serving(), FINE),
-        (&[(":status", "503"), ("content-type", "application/grpc")], serving(), FINE),
+    let invalid_responses: [(&'static [_], Vec<u8>, &'static [_]); 11] = [
+        (&[(":status", "200"), ("content-type", "text/html")], serving(), OK_TRAILERS),
+        (&[(":status", "503"), ("content-type", "application/grpc")], serving(), OK_TRAILERS),
         (&[(":status", "200"), ("content-type", "application/grpc"), ("grpc-status", "12")], Vec::new(), &[]),
-        (OK, serving(), &[("grpc-status", "14")]),
-        (OK, serving(), &[("grpc-message", "no status")]),
-        (OK, serving(), &[]),
-        (OK, Vec::new(), FINE),
-        (OK, framed(&[8, 2]), FINE),
-        (OK, [serving(), serving()].concat(), FINE),
-        (OK, compressed, FINE),
-        (OK, framed(&[b'x'; 8000]), FINE),
+        (OK_HEAD, serving(), &[("grpc-status", "14")]),
+        (OK_HEAD, serving(), &[("grpc-message", "no status")]),
+        (OK_HEAD, serving(), &[]),
+        (OK_HEAD, Vec::new(), OK_TRAILERS),
+        (OK_HEAD, framed(&[8, 2]), OK_TRAILERS),
+        (OK_HEAD, [serving(), serving()].concat(), OK_TRAILERS),
+        (OK_HEAD, compressed, OK_TRAILERS),
+        (OK_HEAD, framed(&[b'x'; 8000]), OK_TRAILERS),
     ];
-    for (head, body, trailers) in wrong {
-        let shown = format!("{head:?} {:?} {trailers:?}", &body[..body.len().min(16)]);
-        stand.app(head, body, trailers);
-        assert_eq!(stand.check(), Err(Reason::GuestRefused), "{shown}");
+    for (head, body, trailers) in invalid_responses {
+        let context = format!("{head:?} {:?} {trailers:?}", &body[..body.len().min(16)]);
+        fixture.serve_grpc_response(head, body, trailers);
+        assert_eq!(fixture.check(), Err(Reason::GuestRefused), "{context}");
     }
     // Apps that speak something else, say nothing true, or are not there.
-    stand.guest.serve(nova_testkit::polite);
-    assert_eq!(stand.check(), Err(Reason::GuestRefused));
-    stand.guest.serve(|mut link, _| link.send([0xff; 4096]));
-    assert_eq!(stand.check(), Err(Reason::GuestRefused));
-    stand.guest.serve(|link, _| drop(link));
-    assert_eq!(stand.check(), Err(Reason::GuestRefused));
+    fixture.guest.serve(nova_testkit::serve_ok);
+    assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+    fixture.guest.serve(|mut link, _| link.send([0xff; 4096]));
+    assert_eq!(fixture.check(), Err(Reason::GuestRefused));
+    fixture.guest.serve(|link, _| drop(link));
+    assert_eq!(fixture.check(), Err(Reason::GuestRefused));
 }
 
 #[test]
-fn an_app_that_takes_its_time_is_not_waited_for() {
-    let stand = Stand::new(true);
+fn times_out_on_stalled_app() {
+    let fixture = Fixture::new(true);
     let deadline = Duration::from_millis(300);
-    let is_late = || {
-        let began = Instant::now();
-        let outcome = stand.check_within(deadline);
-        assert!(began.elapsed() < nova_testkit::PATIENCE, "{:?}", began.elapsed());
+    let times_out = || {
+        let start = Instant::now();
+        let outcome = fixture.check_within(deadline);
+        assert!(start.elapsed() < nova_testkit::TIMEOUT, "{:?}", start.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
     // Silent from the first byte, after its settings, and in the middle of an answer that never ends.
-    stand.guest.serve(|mut link, _| drop(link.rest()));
-    assert!(is_late());
-    stand.guest.serve(|link, _| {
-        let Ok(mut h2) = H2::server(link) else { return };
-        while h2.event().is_ok() {}
+    fixture.guest.serve(|mut link, _| drop(link.read_remaining()));
+    assert!(times_out());
+    fixture.guest.serve(|link, _| {
+        let Ok(mut h2) = H2Conn::server(link) else { return };
+        while h2.next_event().is_ok() {}
     });
-    assert!(is_late());
-    stand.guest.serve(|link, _| {
-        let Ok(mut h2) = H2::server(link) else { return };
-        while let Ok(event) = h2.event() {
+    assert!(times_out());
+    fixture.guest.serve(|link, _| {
+        let Ok(mut h2) = H2Conn::server(link) else { return };
+        while let Ok(event) = h2.next_event() {
             if let Event::Data { stream, end: true, .. } = event {
-                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_of(OK));
+                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_of(OK_HEAD));
             }
         }
     });
-    assert!(is_late());
+    assert!(times_out());
     // Frames without end are no answer either.
-    stand.guest.serve(|link, _| {
-        let Ok(mut h2) = H2::server(link) else { return };
-        while h2.try_bytes(&nova_testkit::h2::frame(nova_testkit::h2::PING, 0, 0, &[7; 8])).is_ok() {}
+    fixture.guest.serve(|link, _| {
+        let Ok(mut h2) = H2Conn::server(link) else { return };
+        while h2.try_send_raw(&nova_testkit::h2::encode_frame(nova_testkit::h2::PING, 0, 0, &[7; 8])).is_ok() {}
     });
-    assert_ne!(stand.check_within(deadline), Ok(()));
+    assert_ne!(fixture.check_within(deadline), Ok(()));
 }
 
 /// Answers a request with these bytes, and then does what `then` says.
-fn answers(stand: &Stand, answer: impl Into<Vec<u8>>, then: fn(Link)) {
-    let answer = answer.into();
-    stand.guest.serve(move |mut link, app| {
+fn serve_response(fixture: &Fixture, response: impl Into<Vec<u8>>, then: fn(GuestStream)) {
+    let response = response.into();
+    fixture.guest.serve(move |mut link, app| {
         let Ok(request) = nova_testkit::read_request(&mut link) else { return };
-        app.saw(&request);
+        app.record(&request);
         // Whoever has seen enough may be gone.
-        let _ = link.write_all(&answer);
+        let _ = link.write_all(&response);
         then(link);
     });
 }
 
 /// Holds the connection for as long as the other side does.
-fn keeps_it(mut link: Link) {
+fn hold_open(mut link: GuestStream) {
     link.wait_closed();
 }
 
 #[test]
-fn an_app_is_well_by_its_status_line_whatever_it_does_behind_it() {
+fn http_check_reads_only_status_line() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n";
     for half_close in [true, false] {
-        let stand = Stand::asked_by_http(half_close);
-        for (answer, then, well) in [
-            (b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec(), keeps_it as fn(Link), true),
-            (b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(), keeps_it, true),
-            (b"HTTP/1.1 200 \r\n".to_vec(), keeps_it, true),
-            (b"HTTP/1.1 200\r\n\r\n".to_vec(), keeps_it, true),
+        let fixture = Fixture::with_http_check(half_close);
+        for (response, then, is_healthy) in [
+            (b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec(), hold_open as fn(GuestStream), true),
+            (b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(), hold_open, true),
+            (b"HTTP/1.1 200 \r\n".to_vec(), hold_open, true),
+            (b"HTTP/1.1 200\r\n\r\n".to_vec(), hold_open, true),
             (
                 b"HTTP/1.1 200 Tout va bien, merci, et ceci est une tr\xe8s longue raison pour une r\xe9ponse\r\n\r\n"
                     .to_vec(),
-                keeps_it,
+                hold_open,
                 true,
             ),
             (b"HTTP/1.0 200 OK\r\n\r\nok".to_vec(), drop, true),
             (b"HTTP/1.0 200 OK\r\n".to_vec(), drop, true),
             (
                 [b"HTTP/1.1 200 OK\r\nContent-Length: 8000000\r\n\r\n".to_vec(), vec![b'x'; 8_000_000]].concat(),
-                keeps_it,
+                hold_open,
                 true,
             ),
-            (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec(), keeps_it, true),
-            (format!("{interim}HTTP/1.1 200 OK\r\n\r\n").into_bytes(), keeps_it, true),
-            (format!("{interim}HTTP/1.1 503 Busy\r\n\r\n").into_bytes(), keeps_it, false),
-            (b"HTTP/1.1 302 Found\r\nLocation: /\r\n\r\n".to_vec(), keeps_it, false),
-            (b"HTTP/1.1 500 OK\r\n\r\n".to_vec(), keeps_it, false),
-            (b"220 mail.test ESMTP\r\n".to_vec(), keeps_it, false),
+            (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec(), hold_open, true),
+            (format!("{interim}HTTP/1.1 200 OK\r\n\r\n").into_bytes(), hold_open, true),
+            (format!("{interim}HTTP/1.1 503 Busy\r\n\r\n").into_bytes(), hold_open, false),
+            (b"HTTP/1.1 302 Found\r\nLocation: /\r\n\r\n".to_vec(), hold_open, false),
+            (b"HTTP/1.1 500 OK\r\n\r\n".to_vec(), hold_open, false),
+            (b"220 mail.test ESMTP\r\n".to_vec(), hold_open, false),
             (Vec::new(), drop, false),
         ] {
-            let shown = String::from_utf8_lossy(&answer[..answer.len().min(90)]).into_owned();
-            answers(&stand, answer, then);
-            let wanted = if well { Ok(()) } else { Err(Reason::GuestRefused) };
-            assert_eq!(stand.check(), wanted, "half_close {half_close}: {shown:?}");
+            let context = String::from_utf8_lossy(&response[..response.len().min(90)]).into_owned();
+            serve_response(&fixture, response, then);
+            let expected = if is_healthy { Ok(()) } else { Err(Reason::GuestRefused) };
+            assert_eq!(fixture.check(), expected, "half_close {half_close}: {context:?}");
         }
     }
 }
 
 #[test]
-fn a_status_that_comes_in_pieces_is_waited_for() {
-    let stand = Stand::asked_by_http(true);
-    stand.guest.serve(|mut link, _| {
+fn reads_fragmented_status_line() {
+    let fixture = Fixture::with_http_check(true);
+    fixture.guest.serve(|mut link, _| {
         let Ok(_) = nova_testkit::read_request(&mut link) else { return };
         for byte in b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n" {
             if link.write_all(&[*byte]).is_err() {
@@ -306,47 +306,47 @@ fn a_status_that_comes_in_pieces_is_waited_for() {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        keeps_it(link);
+        hold_open(link);
     });
-    assert_eq!(stand.check(), Ok(()));
+    assert_eq!(fixture.check(), Ok(()));
 }
 
 /// Takes the PROXY header of a connection away; `false`: it has none.
-fn takes_local_header(link: &mut Link) -> bool {
+fn read_local_header(link: &mut GuestStream) -> bool {
     let mut header = [0; 16];
     link.read_exact(&mut header).is_ok() && header == *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0"
 }
 
 #[test]
-fn every_check_of_an_app_that_expects_a_proxy_header_begins_with_one() {
+fn sends_proxy_header_with_every_check() {
     for half_close in [true, false] {
-        let mut stand = Stand::asked_by_http(half_close);
-        stand.spec.workload.ports[0].proxy_v2 = true;
-        stand.guest.serve(|mut link, app| {
-            if takes_local_header(&mut link) {
-                nova_testkit::polite(link, app);
+        let mut fixture = Fixture::with_http_check(half_close);
+        fixture.spec.workload.ports[0].proxy_v2 = true;
+        fixture.guest.serve(|mut link, app| {
+            if read_local_header(&mut link) {
+                nova_testkit::serve_ok(link, app);
             }
         });
-        assert_eq!(stand.check(), Ok(()), "HTTP");
-        stand.spec.workload.ports[0].health = HealthCheck::Grpc;
-        let reporter = stand.real_server_behind(takes_local_header);
-        assert_eq!(stand.check(), Ok(()), "gRPC");
+        assert_eq!(fixture.check(), Ok(()), "HTTP");
+        fixture.spec.workload.ports[0].health = HealthCheck::Grpc;
+        let reporter = fixture.start_filtered_grpc_server(read_local_header);
+        assert_eq!(fixture.check(), Ok(()), "gRPC");
         drop(reporter);
         // An app that is asked by connecting sees one as well.
-        stand.spec.workload.ports[0].health = HealthCheck::Connect;
-        let (seen, sees) = std::sync::mpsc::channel();
-        let seen = std::sync::Mutex::new(seen);
-        stand.guest.serve(move |mut link, _| {
-            let _ = seen.lock().expect("no panic").send(takes_local_header(&mut link));
+        fixture.spec.workload.ports[0].health = HealthCheck::Connect;
+        let (result_tx, result_rx) = std::sync::mpsc::channel();
+        let result_tx = std::sync::Mutex::new(result_tx);
+        fixture.guest.serve(move |mut link, _| {
+            let _ = result_tx.lock().expect("no panic").send(read_local_header(&mut link));
         });
-        assert_eq!(stand.check(), Ok(()), "connecting");
-        assert_eq!(sees.recv_timeout(nova_testkit::PATIENCE), Ok(true), "half_close {half_close}");
+        assert_eq!(fixture.check(), Ok(()), "connecting");
+        assert_eq!(result_rx.recv_timeout(nova_testkit::TIMEOUT), Ok(true), "half_close {half_close}");
     }
 }
 
 /// What is asked of the muxer, up to its line feed; nothing if the caller has gone before.
-fn asked(stream: &mut UnixStream) -> String {
-    stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
+fn read_handshake(stream: &mut UnixStream) -> String {
+    stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
     let (mut line, mut byte) = (String::new(), [0]);
     while !line.ends_with('\n') && matches!(stream.read(&mut byte), Ok(1)) {
         line.push(char::from(byte[0]));
@@ -355,18 +355,18 @@ fn asked(stream: &mut UnixStream) -> String {
 }
 
 #[test]
-fn a_guest_that_answers_late_finds_who_asked_still_there() {
-    let stand = Stand::new(true);
-    let muxer = stand.muxer();
+fn keeps_handshake_open_for_late_reply() {
+    let fixture = Fixture::new(true);
+    let muxer = fixture.replace_muxer();
     for round in 0..3 {
-        let patience = Duration::from_millis(50);
-        assert_ne!(stand.check_within(patience), Ok(()), "nobody has answered");
+        let timeout = Duration::from_millis(50);
+        assert_ne!(fixture.check_within(timeout), Ok(()), "nobody has answered");
         // Whether it is there at all is asked in the same way.
-        let looking = async { tokio::time::timeout(patience, stand.links.is_gone(&stand.spec)).await };
-        assert!(!stand.runtime.block_on(looking).unwrap_or(false));
-        let mut both: Vec<_> = (0..2).map(|_| muxer.accept().expect("a connection").0).collect();
-        for stream in &mut both {
-            assert_eq!(asked(stream), "CONNECT 15000\n", "round {round}");
+        let liveness_check = async { tokio::time::timeout(timeout, fixture.connector.is_gone(&fixture.spec)).await };
+        assert!(!fixture.runtime.block_on(liveness_check).unwrap_or(false));
+        let mut streams: Vec<_> = (0..2).map(|_| muxer.accept().expect("a connection").0).collect();
+        for stream in &mut streams {
+            assert_eq!(read_handshake(stream), "CONNECT 15000\n", "round {round}");
             stream.write_all(b"OK 1073741824\n").expect("who asked is there");
             assert!(matches!(stream.read(&mut [0]), Ok(0)), "and leaves in good order");
         }
@@ -374,23 +374,23 @@ fn a_guest_that_answers_late_finds_who_asked_still_there() {
 }
 
 #[test]
-fn a_guest_that_never_answers_is_asked_so_often_and_not_more_until_it_does() {
-    let stand = Stand::new(true);
-    let muxer = stand.muxer();
+fn limits_pending_handshakes() {
+    let fixture = Fixture::new(true);
+    let muxer = fixture.replace_muxer();
     for _ in 0..40 {
-        assert_ne!(stand.check_within(Duration::from_millis(5)), Ok(()));
+        assert_ne!(fixture.check_within(Duration::from_millis(5)), Ok(()));
     }
     muxer.set_nonblocking(true).expect("set");
-    let mut held: Vec<_> = muxer.incoming().map_while(Result::ok).collect();
-    assert_eq!(held.len(), 32);
+    let mut pending: Vec<_> = muxer.incoming().map_while(Result::ok).collect();
+    assert_eq!(pending.len(), 32);
     // One answer is enough.
-    held[0].set_nonblocking(false).expect("set");
-    assert_eq!(asked(&mut held[0]), "CONNECT 15000\n");
-    held[0].write_all(b"OK 1\n").expect("who asked is there");
-    assert!(matches!(held[0].read(&mut [0]), Ok(0)));
-    let asked_again = || {
-        let _ = stand.check_within(Duration::from_millis(5));
+    pending[0].set_nonblocking(false).expect("set");
+    assert_eq!(read_handshake(&mut pending[0]), "CONNECT 15000\n");
+    pending[0].write_all(b"OK 1\n").expect("who asked is there");
+    assert!(matches!(pending[0].read(&mut [0]), Ok(0)));
+    let connects_again = || {
+        let _ = fixture.check_within(Duration::from_millis(5));
         muxer.accept().is_ok()
     };
-    nova_testkit::until("it is asked again", asked_again);
+    nova_testkit::wait_until("it is asked again", connects_again);
 }

@@ -6,228 +6,228 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, Issued};
-use nova_testkit::{A, Node, Plan, RULES, Tls, Upstream, X, hello, is, read_answer, rows, svids, token, until};
+use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use nova_testkit::{POD_A, Node, NodeOptions, RULES, TlsClient, Upstream, POD_X, encode_hello, has_fields, read_response, rows, svids, boot_token, wait_until};
 use serde_json::json;
 
 #[test]
-fn a_guest_that_claims_to_be_another_workload_is_decided_as_itself() {
+fn ignores_identity_claimed_by_guest() {
     let node = Node::start();
     // Only b may call port 8080 now; x asks for it.
     node.publish(&rows::edit_rule(RULES, "x-to-plain", json!({"to": {"port": 8081}})));
     let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
     let claims = "X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/b\r\nX-Forwarded-For: NET.31\r\nForwarded: for=b\r\n\
         X-Nova-Workload: b\r\nX-Spiffe-Id: spiffe://dev.invalid/t/t/w/b\r\nProxy-Authorization: Basic Yjpi\r\nFrom: b\r\n";
-    let mut link = node.proxy(X);
-    link.send(node.text(&format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: b.t.nova\r\n{claims}\r\n")));
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 403);
+    let mut link = node.connect_proxy(POD_X);
+    link.send(node.template(&format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: b.t.nova\r\n{claims}\r\n")));
+    assert_eq!(read_response(&mut link).expect("an answer").status, 403);
     drop(link);
     // SOCKS5 with user and password on offer, and nothing else: there is no user here.
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 2]);
-    let mut chosen = [0; 2];
-    link.read_exact(&mut chosen).expect("a choice");
-    assert_eq!(chosen, [5, 0xff]);
+    let mut method_reply = [0; 2];
+    link.read_exact(&mut method_reply).expect("a choice");
+    assert_eq!(method_reply, [5, 0xff]);
     // Both on offer: the user is not asked for; a user sent all the same is not a request.
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send([5, 2, 0, 2]);
-    link.read_exact(&mut chosen).expect("a choice");
-    assert_eq!(chosen, [5, 0]);
+    link.read_exact(&mut method_reply).expect("a choice");
+    assert_eq!(method_reply, [5, 0]);
     link.send(b"\x01\x01b\x01b");
     link.wait_closed();
     // A target in the hello is for dependencies, and those are the endpoint's own.
-    let mut link = node.guest(X).dial(2, token(X), "plain.test:8080");
+    let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "plain.test:8080");
     assert!(link.is_closed());
     // A hello of a kind that only the supervisor sends, and one with b's name where none belongs.
     for bytes in
-        [hello(16, false, token(X), "8080"), hello(1, false, token(X), "b"), hello(17, false, token(X), "b.sock")]
+        [encode_hello(16, false, boot_token(POD_X), "8080"), encode_hello(1, false, boot_token(POD_X), "b"), encode_hello(17, false, boot_token(POD_X), "b.sock")]
     {
-        let mut stream = node.guest(X).connect();
+        let mut stream = node.guest(POD_X).connect();
         stream.write_all(&bytes).expect("sent");
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)));
     }
     drop(link);
     assert_eq!(upstream.accepted(), 0);
-    until("everything is recorded", || node.open("x") == 0);
-    node.audited(3, |line| is(line, &[("reason", "bad_hello")]));
-    let egress: Vec<_> = node.audit().into_iter().filter(|line| line["direction"] == "egress").collect();
-    assert!(egress.iter().all(|line| line["workload"] == "x" && line["pod_uid"] == "pod-x"), "{egress:#?}");
+    wait_until("everything is recorded", || node.open_connections("x") == 0);
+    node.wait_for_records(3, |record| has_fields(record, &[("reason", "bad_hello")]));
+    let egress: Vec<_> = node.audit_records().into_iter().filter(|record| record["direction"] == "egress").collect();
+    assert!(egress.iter().all(|record| record["workload"] == "x" && record["pod_uid"] == "pod-x"), "{egress:#?}");
 }
 
 #[test]
-fn a_token_of_another_boot_or_guest_is_refused_and_recorded() {
+fn rejects_wrong_boot_token() {
     let node = Node::start();
     let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
     // Whose token the first one is, is known by its own connections.
-    let _owner = node.proxy(A);
-    for wrong in [token(A), [0; 16], [0xff; 16]] {
-        let mut link = node.guest(X).dial(1, wrong, "");
+    let _owner = node.connect_proxy(POD_A);
+    for wrong_token in [boot_token(POD_A), [0; 16], [0xff; 16]] {
+        let mut link = node.guest(POD_X).dial(1, wrong_token, "");
         let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         assert!(link.is_closed());
     }
     // Presence with a wrong token neither holds nor ends anything.
-    let mut link = node.guest(A).dial(5, token(X), "");
+    let mut link = node.guest(POD_A).dial(5, boot_token(POD_X), "");
     assert!(link.is_closed());
-    node.audited(4, |line| is(line, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")]));
+    node.wait_for_records(4, |record| has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")]));
     assert_eq!(upstream.accepted(), 0);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
 #[test]
 #[ignore = "root: needs root"]
-fn another_uid_at_the_guests_socket_is_refused() {
+fn rejects_wrong_uid_on_guest_socket() {
     assert!(rustix::process::getuid().is_root(), "this test needs root");
     let node = Node::start();
-    let socket = nova_testkit::socket_of(&node.dir, X);
+    let socket = nova_testkit::guest_socket(&node.dir, POD_X);
     let bound = socket.with_file_name("v.sock_15001");
-    for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(X), &bound] {
+    for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(POD_X), &bound] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777)).expect("ours");
     }
-    let answer = std::thread::spawn(move || {
-        let nobody = rustix::process::Uid::from_raw(65_534);
-        rustix::thread::set_thread_res_uid(nobody, nobody, nobody).expect("this thread only");
+    let client = std::thread::spawn(move || {
+        let unprivileged_uid = rustix::process::Uid::from_raw(65_534);
+        rustix::thread::set_thread_res_uid(unprivileged_uid, unprivileged_uid, unprivileged_uid).expect("this thread only");
         let mut stream = std::os::unix::net::UnixStream::connect(bound).expect("the path is open to all");
-        stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
-        let _ = stream.write_all(&hello(1, false, token(X), ""));
+        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+        let _ = stream.write_all(&encode_hello(1, false, boot_token(POD_X), ""));
         let _ = stream.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         stream.read(&mut [0; 16]).ok().filter(|read| *read > 0)
     });
-    assert_eq!(answer.join().expect("no panic"), None);
-    node.audited_once(|line| is(line, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")]));
+    assert_eq!(client.join().expect("no panic"), None);
+    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")]));
 }
 
 #[test]
-fn a_lost_guest_is_suspended_and_its_next_generation_gets_a_socket_of_its_own() {
+fn rebinds_socket_for_next_generation() {
     let node = Node::start();
-    let mut presence = node.guest(A).dial(5, token(A), "");
-    until("presence is held", || node.open("service-a") >= 1);
+    let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
+    wait_until("presence is held", || node.open_connections("service-a") >= 1);
     presence.finish();
     drop(presence);
-    until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
-    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    wait_until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
+    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
     node.edit_endpoint("service-a", json!({"generation": 2}));
     node.wait_serving(&["service-a"]);
     // The old generation's acceptor must not have taken the new one's socket with it.
-    let mut link = node.proxy(A);
+    let mut link = node.connect_proxy(POD_A);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 403);
-    let answer = node
-        .call(Some(&node.svid("x")), nova_testkit::HTTPS)
+    assert_eq!(read_response(&mut link).expect("an answer").status, 403);
+    let response = node
+        .connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
         .expect("connected")
-        .ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(answer.status, 200);
+        .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
+    assert_eq!(response.status, 200);
 }
 
 #[test]
-fn a_lost_guest_whose_relay_is_back_serves_again_and_nobody_else_brings_it_back() {
+fn resumes_only_when_relay_reconnects() {
     let node = Node::start();
-    let mut presence = node.guest(A).dial(5, token(A), "");
-    until("presence is held", || node.open("service-a") >= 1);
+    let mut presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
+    wait_until("presence is held", || node.open_connections("service-a") >= 1);
     presence.finish();
     drop(presence);
-    let waits =
+    let is_suspended =
         || node.endpoint("service-a").is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
-    until("the endpoint is suspended", waits);
+    wait_until("the endpoint is suspended", is_suspended);
     assert!(node.warnings().contains("presence_lost"), "{}", node.warnings());
     // An earlier boot, and an app that asks before its relay is there.
-    assert!(node.guest(A).dial(5, token(X), "").is_closed());
-    let mut link = node.proxy(A);
+    assert!(node.guest(POD_A).dial(5, boot_token(POD_X), "").is_closed());
+    let mut link = node.connect_proxy(POD_A);
     let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert!(link.is_closed());
-    assert!(waits());
-    let _back = node.guest(A).dial(5, token(A), "");
+    assert!(is_suspended());
+    let _new_presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
     node.wait_serving(&["service-a"]);
     let x = node.svid("x");
-    assert_eq!(node.call(Some(&x), nova_testkit::HTTPS).expect("connected").ask(ORDER).status, 200);
+    assert_eq!(node.connect_mtls(Some(&x), nova_testkit::HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200);
 }
 
 #[test]
-fn a_muxer_that_ends_before_its_presence_is_there_is_a_lost_guest() {
+fn suspends_when_muxer_dies_before_presence() {
     let node = Node::start();
-    for (pod, workload) in [(A, "service-a"), (X, "x")] {
-        let socket = nova_testkit::socket_of(&node.dir, pod);
+    for (pod, workload) in [(POD_A, "service-a"), (POD_X, "x")] {
+        let socket = nova_testkit::guest_socket(&node.dir, pod);
         std::fs::remove_file(&socket).expect("the muxer's");
         // What a killed one leaves: a path on which nobody listens.
         drop(std::os::unix::net::UnixListener::bind(&socket).expect("bound"));
-        until("the endpoint is suspended", || {
+        wait_until("the endpoint is suspended", || {
             node.endpoint(workload).is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost")
         });
     }
-    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
 }
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
 #[test]
-fn endpoints_that_name_no_trust_domain_are_served_in_that_of_the_node() {
-    let node = Node::with(svids::plan());
+fn defaults_to_node_trust_domain() {
+    let node = Node::start_with(svids::node_config());
     // Out through one check and in through the other.
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(is(&line, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]), "{line}");
+    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    assert!(has_fields(&record, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]), "{record}");
     // The name that stood for it is nobody's.
-    assert!(node.call(Some(&node.svid("x")), nova_testkit::HTTPS).and_then(|mut tls| tls.answer()).is_err());
+    assert!(node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err());
 }
 
 /// SVIDs as files, and apps that are looked at often.
-fn with_files() -> Node {
-    let plan = svids::plan();
-    let often = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
-    let change = json!({"trust_domain": "prod.test", "endpoints": {"service-a": often, "b": often}});
-    Node::with(Plan { endpoints: rows::edit(&plan.endpoints, change), ..plan })
+fn node_with_svid_files() -> Node {
+    let plan = svids::node_config();
+    let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
+    let change = json!({"trust_domain": "prod.test", "endpoints": {"service-a": fast_health, "b": fast_health}});
+    Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, change), ..plan })
 }
 
 /// What the workload at `NET.n` presents to `who`.
-fn presented(node: &Node, n: u8, who: &Issued) -> Option<Vec<u8>> {
-    let address = format!("{}:{}", node.ip(n), nova_testkit::HTTPS);
-    Tls::connect(&node.ip(99), &address, Some(who)).ok().map(|tls| tls.server_certificate().to_vec())
+fn server_certificate(node: &Node, octet: u8, client_cert: &IssuedCertificate) -> Option<Vec<u8>> {
+    let address = format!("{}:{}", node.ip(octet), nova_testkit::HTTPS_PORT);
+    TlsClient::connect(&node.ip(99), &address, Some(client_cert)).ok().map(|tls| tls.server_certificate().to_vec())
 }
 
 /// An SVID of b that is valid for an hour from `start` on.
-fn valid_from(ca: &DevCa, start: SystemTime) -> Issued {
-    valid_for_an_hour(ca, "b", start)
+fn issue_valid_from(ca: &DevCa, start: SystemTime) -> IssuedCertificate {
+    issue_for_one_hour(ca, "b", start)
 }
 
-fn valid_for_an_hour(ca: &DevCa, workload: &str, start: SystemTime) -> Issued {
+fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> IssuedCertificate {
     let id = SpiffeId::new(format!("spiffe://prod.test/t/t/w/{workload}")).expect("an id");
     ca.issue_between(&id, &format!("{workload}.t.nova"), start, start + svids::HOUR).expect("issued")
 }
 
-type Spoil = fn(&Path, &DevCa);
+type CorruptFn = fn(&Path, &DevCa);
 
 /// What can be wrong with a pair, and what is said of it. At no moment is there a good one, which would be taken.
-const SPOILT: [(&str, Spoil); 11] = [
+const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
     ("b.t.crt holds no usable certificate", |dir, ca| {
-        let text = svids::of(ca, "b").chain_pem();
-        svids::put_file(dir, "b.t.crt", &text.as_bytes()[..text.len() / 2]);
+        let text = svids::issue_for(ca, "b").chain_pem();
+        svids::write_file(dir, "b.t.crt", &text.as_bytes()[..text.len() / 2]);
     }),
-    ("no 'BEGIN CERTIFICATE' section", |dir, _| svids::put_file(dir, "b.t.crt", b"")),
+    ("no 'BEGIN CERTIFICATE' section", |dir, _| svids::write_file(dir, "b.t.crt", b"")),
     ("b.t.crt is not a regular file", |dir, _| {
         std::fs::remove_file(dir.join("svids/b.t.crt")).expect("there");
         std::fs::create_dir(dir.join("svids/b.t.crt")).expect("made");
     }),
-    ("is for spiffe://prod.test/t/t/w/x and not", |dir, ca| svids::put(dir, "b", &svids::of(ca, "x"))),
+    ("is for spiffe://prod.test/t/t/w/x and not", |dir, ca| svids::write_pair(dir, "b", &svids::issue_for(ca, "x"))),
     ("a certificate of the chain has expired", |dir, ca| {
-        svids::put(dir, "b", &valid_from(ca, SystemTime::now() - 2 * svids::HOUR));
+        svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() - 2 * svids::HOUR));
     }),
     ("a certificate of the chain is not valid yet", |dir, ca| {
-        svids::put(dir, "b", &valid_from(ca, SystemTime::now() + svids::HOUR));
+        svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() + svids::HOUR));
     }),
-    ("not signed by a CA", |dir, _| svids::put(dir, "b", &svids::of(&DevCa::generate().expect("a CA"), "b"))),
+    ("not signed by a CA", |dir, _| svids::write_pair(dir, "b", &svids::issue_for(&DevCa::generate().expect("a CA"), "b"))),
     ("key and certificate do not match", |dir, ca| {
-        svids::put_file(dir, "b.t.key", svids::of(ca, "b").key_pem().as_bytes());
-        svids::put_file(dir, "b.t.crt", svids::of(ca, "b").chain_pem().as_bytes());
+        svids::write_file(dir, "b.t.key", svids::issue_for(ca, "b").key_pem().as_bytes());
+        svids::write_file(dir, "b.t.crt", svids::issue_for(ca, "b").chain_pem().as_bytes());
     }),
     ("b.t.key holds no usable private key", |dir, _| {
-        svids::put_file(dir, "b.t.key", b"-----BEGIN PRIVATE KEY-----\nMIG")
+        svids::write_file(dir, "b.t.key", b"-----BEGIN PRIVATE KEY-----\nMIG")
     }),
     ("b.t.key has mode 0644", |dir, ca| {
-        let (issued, key) = (svids::of(ca, "b"), dir.join("svids/b.t.key"));
-        svids::put_file(dir, "b.t.key", issued.key_pem().as_bytes());
+        let (issued, key) = (svids::issue_for(ca, "b"), dir.join("svids/b.t.key"));
+        svids::write_file(dir, "b.t.key", issued.key_pem().as_bytes());
         std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).expect("set");
-        svids::put_file(dir, "b.t.crt", issued.chain_pem().as_bytes());
+        svids::write_file(dir, "b.t.crt", issued.chain_pem().as_bytes());
     }),
     ("cannot read", |dir, _| {
         std::fs::remove_file(dir.join("svids/b.t.crt")).expect("there");
@@ -236,77 +236,77 @@ const SPOILT: [(&str, Spoil); 11] = [
 ];
 
 #[test]
-fn a_pair_that_cannot_be_used_is_named_and_holds_up_no_other_and_no_new_ca() {
-    let node = with_files();
-    let (dir, x) = (node.dir.path(), svids::of(&node.ca, "x"));
-    let of_b = presented(&node, 31, &x).expect("it serves");
-    for (said, spoil) in SPOILT {
-        spoil(dir, &node.ca);
-        let renewed = svids::of(&node.ca, "service-a");
-        svids::put(dir, "service-a", &renewed);
-        until(said, || presented(&node, 21, &x).as_deref() == Some(renewed.chain[0].as_ref()));
-        until(said, || {
+fn invalid_svid_does_not_block_other_reloads() {
+    let node = node_with_svid_files();
+    let (dir, x) = (node.dir.path(), svids::issue_for(&node.ca, "x"));
+    let original_cert = server_certificate(&node, 31, &x).expect("it serves");
+    for (expected, corrupt) in INVALID_PAIRS {
+        corrupt(dir, &node.ca);
+        let renewed = svids::issue_for(&node.ca, "service-a");
+        svids::write_pair(dir, "service-a", &renewed);
+        wait_until(expected, || server_certificate(&node, 21, &x).as_deref() == Some(renewed.chain[0].as_ref()));
+        wait_until(expected, || {
             let row = node.endpoint("b").expect("a row");
-            row["reason"] == "svid_not_renewed" && row["message"].to_string().contains(said)
+            row["reason"] == "svid_not_renewed" && row["message"].to_string().contains(expected)
         });
-        assert_eq!(node.stage("b").as_deref(), Some("serving"), "{said}");
-        assert!(node.warnings().contains(said), "{}", node.warnings());
-        assert_eq!(presented(&node, 31, &x).as_ref(), Some(&of_b), "{said}: the old pair is in force");
+        assert_eq!(node.stage("b").as_deref(), Some("serving"), "{expected}");
+        assert!(node.warnings().contains(expected), "{}", node.warnings());
+        assert_eq!(server_certificate(&node, 31, &x).as_ref(), Some(&original_cert), "{expected}: the old pair is in force");
     }
-    let other = DevCa::generate().expect("a CA");
-    let caller = svids::of(&other, "x");
-    let ask = || {
-        node.call(Some(&caller), nova_testkit::HTTPS)
-            .and_then(|mut tls| tls.write_all(ORDER.as_bytes()).and_then(|()| tls.answer()))
+    let other_ca = DevCa::generate().expect("a CA");
+    let caller = svids::issue_for(&other_ca, "x");
+    let send_request = || {
+        node.connect_mtls(Some(&caller), nova_testkit::HTTPS_PORT)
+            .and_then(|mut tls| tls.write_all(ORDER.as_bytes()).and_then(|()| tls.read_response()))
     };
-    assert!(ask().is_err(), "nobody knows its CA yet");
-    svids::put_file(dir, "bundle.pem", format!("{}{}", node.ca.certificate_pem(), other.certificate_pem()).as_bytes());
-    until("callers of the new CA are let in", || ask().is_ok_and(|answer| answer.status == 200));
+    assert!(send_request().is_err(), "nobody knows its CA yet");
+    svids::write_file(dir, "bundle.pem", format!("{}{}", node.ca.certificate_pem(), other_ca.certificate_pem()).as_bytes());
+    wait_until("callers of the new CA are let in", || send_request().is_ok_and(|response| response.status == 200));
     // The pair itself is taken as soon as it is good.
-    let renewed = svids::of(&node.ca, "b");
-    svids::put(dir, "b", &renewed);
-    until("it is renewed", || presented(&node, 31, &x).as_deref() == Some(renewed.chain[0].as_ref()));
-    until("nothing is said any more", || node.endpoint("b").is_some_and(|row| row["reason"] == ""));
+    let renewed = svids::issue_for(&node.ca, "b");
+    svids::write_pair(dir, "b", &renewed);
+    wait_until("it is renewed", || server_certificate(&node, 31, &x).as_deref() == Some(renewed.chain[0].as_ref()));
+    wait_until("nothing is said any more", || node.endpoint("b").is_some_and(|row| row["reason"] == ""));
     assert!(!node.warnings().contains("b.t."), "{}", node.warnings());
 }
 
 #[test]
-fn a_pair_that_comes_before_its_time_is_taken_when_that_has_come() {
-    let node = with_files();
-    let x = svids::of(&node.ca, "x");
+fn loads_future_svid_once_valid() {
+    let node = node_with_svid_files();
+    let x = svids::issue_for(&node.ca, "x");
     let start = SystemTime::now() + Duration::from_secs(4);
-    let early = valid_from(&node.ca, start);
-    svids::put(node.dir.path(), "b", &early);
-    until("it is in force", || presented(&node, 31, &x).as_deref() == Some(early.chain[0].as_ref()));
+    let future_svid = issue_valid_from(&node.ca, start);
+    svids::write_pair(node.dir.path(), "b", &future_svid);
+    wait_until("it is in force", || server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref()));
     // Certificates tell time in seconds.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
 #[test]
-fn an_endpoint_without_ports_says_that_its_svid_has_ended() {
-    let node = Node::with(svids::plan());
-    let says = |phase: &str, reason: &str| {
-        node.endpoint("x").is_some_and(|row| is(&row, &[("phase", phase), ("reason", reason)]))
+fn reports_svid_expiry_without_ports() {
+    let node = Node::start_with(svids::node_config());
+    let has_status = |phase: &str, reason: &str| {
+        node.endpoint("x").is_some_and(|row| has_fields(&row, &[("phase", phase), ("reason", reason)]))
     };
-    until("it serves", || says("SERVING", ""));
-    let ending = valid_for_an_hour(&node.ca, "x", SystemTime::now() + Duration::from_secs(6) - svids::HOUR);
-    svids::put(node.dir.path(), "x", &ending);
-    until("it has ended", || says("UNHEALTHY", "svid_expired"));
-    svids::put(node.dir.path(), "x", &svids::of(&node.ca, "x"));
-    until("it serves again", || says("SERVING", ""));
+    wait_until("it serves", || has_status("SERVING", ""));
+    let expiring = issue_for_one_hour(&node.ca, "x", SystemTime::now() + Duration::from_secs(6) - svids::HOUR);
+    svids::write_pair(node.dir.path(), "x", &expiring);
+    wait_until("it has ended", || has_status("UNHEALTHY", "svid_expired"));
+    svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
+    wait_until("it serves again", || has_status("SERVING", ""));
 }
 
 #[test]
-fn a_pair_that_cannot_be_used_at_the_start_is_named_and_the_others_serve() {
-    let plan = svids::plan().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));
+fn missing_svid_does_not_block_startup() {
+    let plan = svids::node_config().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));
     let late = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "late"}}});
-    let node = Node::with(Plan { endpoints: rows::edit(&plan.endpoints, late), ..plan });
-    until("it is named", || node.warnings().contains("late.t.crt"));
+    let node = Node::start_with(NodeOptions { endpoints: rows::edit(&plan.endpoints, late), ..plan });
+    wait_until("it is named", || node.warnings().contains("late.t.crt"));
     let row = node.endpoint("late").expect("a row");
     assert!(
-        is(&row, &[("phase", "WAITING"), ("stage", "waiting")]) && row["message"].to_string().contains("late.t.crt"),
+        has_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")]) && row["message"].to_string().contains("late.t.crt"),
         "{row}"
     );
-    svids::put(node.dir.path(), "late", &svids::of(&node.ca, "late"));
+    svids::write_pair(node.dir.path(), "late", &svids::issue_for(&node.ca, "late"));
     node.wait_serving(&["late"]);
 }

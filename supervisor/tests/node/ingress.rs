@@ -5,128 +5,128 @@ use std::net::Shutdown;
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::Issued;
-use nova_supervisor::protocol::framing::{Exchange, Limits};
-use nova_testkit::{A, HTTPS, Node, Plan, RAW, Tls, in_time, is, issue, read_answer, read_head, read_request, until};
+use nova_supervisor::identity::IssuedCertificate;
+use nova_supervisor::protocol::framing::{ExchangeTracker, MessageLimits};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, TlsClient, with_timeout, has_fields, issue_cert, read_response, read_head, read_request, wait_until};
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 /// A caller that gets no answer from the app, in whichever way its connection ends.
-fn gets_nothing(node: &Node, who: Option<&Issued>) {
-    if let Ok(mut tls) = node.call(who, HTTPS) {
+fn assert_no_response(node: &Node, client_cert: Option<&IssuedCertificate>) {
+    if let Ok(mut tls) = node.connect_mtls(client_cert, HTTPS_PORT) {
         let _ = tls.write_all(ORDER.as_bytes());
-        let answer = tls.answer();
-        assert!(answer.is_err(), "{answer:?}");
+        let response = tls.read_response();
+        assert!(response.is_err(), "{response:?}");
     }
 }
 
 #[test]
-fn callers_without_a_certificate_of_ours_get_no_byte_of_http() {
+fn rejects_untrusted_client_certs() {
     let node = Node::start();
     let x = SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("an ID");
     let past = SystemTime::now() - Duration::from_secs(3600);
     let expired = node.ca.issue_between(&x, "x.t.nova", past - Duration::from_secs(60), past).expect("issued");
-    let stranger = nova_supervisor::identity::DevCa::generate().expect("a CA");
-    let callers = [
+    let untrusted_ca = nova_supervisor::identity::DevCa::generate().expect("a CA");
+    let clients = [
         ("no_client_cert", None),
-        ("peer_untrusted", Some(issue(&stranger, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
-        ("peer_untrusted", Some(issue(&stranger, "spiffe://partner/billing", "x.t.nova"))),
+        ("peer_untrusted", Some(issue_cert(&untrusted_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
+        ("peer_untrusted", Some(issue_cert(&untrusted_ca, "spiffe://partner/billing", "x.t.nova"))),
         // A partner's CA may not speak for our trust domain.
-        ("peer_untrusted", Some(issue(&node.partner, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
+        ("peer_untrusted", Some(issue_cert(&node.partner_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),
         ("peer_expired", Some(expired)),
     ];
-    for (_, who) in &callers {
-        gets_nothing(&node, who.as_ref());
+    for (_, client_cert) in &clients {
+        assert_no_response(&node, client_cert.as_ref());
     }
-    let refused = node.audited(callers.len(), |line| is(line, &[("direction", "ingress"), ("verdict", "deny")]));
-    let mut reasons: Vec<_> = refused.iter().map(|line| line["reason"].as_str().expect("a reason")).collect();
+    let denials = node.wait_for_records(clients.len(), |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    let mut reasons: Vec<_> = denials.iter().map(|record| record["reason"].as_str().expect("a reason")).collect();
     reasons.sort_unstable();
-    let mut wanted: Vec<_> = callers.iter().map(|(reason, _)| *reason).collect();
-    wanted.sort_unstable();
-    assert_eq!(reasons, wanted);
-    assert!(node.guest(A).app.seen().is_empty());
-    until("nothing is left open", || node.open("service-a") == 0 && node.connections().is_empty());
+    let mut expected: Vec<_> = clients.iter().map(|(reason, _)| *reason).collect();
+    expected.sort_unstable();
+    assert_eq!(reasons, expected);
+    assert!(node.guest(POD_A).app.requests().is_empty());
+    wait_until("nothing is left open", || node.open_connections("service-a") == 0 && node.connections().is_empty());
 }
 
 #[test]
-fn a_caller_without_a_grant_is_closed_before_anything_is_parsed() {
+fn closes_ungranted_peer_before_parsing() {
     let node = Node::start();
     let b = node.svid("b");
-    let mut tls = node.call(Some(&b), HTTPS).expect("the certificate is good");
+    let mut tls = node.connect_mtls(Some(&b), HTTPS_PORT).expect("the certificate is good");
     let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
-    assert!(tls.answer().is_err());
-    let line =
-        node.audited_once(|line| is(line, &[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")]));
-    assert!(is(&line, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]), "{line}");
-    assert!(node.guest(A).app.seen().is_empty());
+    assert!(tls.read_response().is_err());
+    let record =
+        node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")]));
+    assert!(has_fields(&record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]), "{record}");
+    assert!(node.guest(POD_A).app.requests().is_empty());
 }
 
 #[test]
-fn a_method_without_a_rule_is_answered_403_with_the_id_of_its_record() {
+fn denies_method_with_decision_id() {
     let node = Node::start();
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    let answer = tls.ask("DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-    assert_eq!(answer.status, 403, "{answer:?}");
-    assert!(answer.text().contains(&answer.decision_id()), "{answer:?}");
-    assert!(!answer.text().contains("x-to-a"), "an outsider learns no rule: {answer:?}");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let response = tls.round_trip("DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
+    assert_eq!(response.status, 403, "{response:?}");
+    assert!(response.text().contains(&response.decision_id()), "{response:?}");
+    assert!(!response.text().contains("x-to-a"), "an outsider learns no rule: {response:?}");
     // The connection goes on: a granted request is served.
-    assert_eq!(tls.ask(ORDER).status, 200);
+    assert_eq!(tls.round_trip(ORDER).status, 200);
     drop(tls);
-    let denied = node.audited_once(|line| line["decision_id"] == answer.decision_id().as_str());
-    assert!(is(&denied, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]));
-    node.audited(1, |line| is(line, &[("kind", "request"), ("verdict", "allow")]));
-    node.audited(1, |line| is(line, &[("kind", "connection"), ("direction", "ingress")]));
-    assert_eq!(node.guest(A).app.seen().len(), 1);
+    let denied = node.wait_for_record(|record| record["decision_id"] == response.decision_id().as_str());
+    assert!(has_fields(&denied, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]));
+    node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
+    node.wait_for_records(1, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
+    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
 }
 
 #[test]
-fn the_app_sees_the_verified_caller_once_and_no_copy_of_it() {
+fn replaces_spoofed_identity_headers() {
     let node = Node::start();
     let x = node.svid("x");
-    let mut tls = node.call(Some(&x), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
     let spoofed = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\
         X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/admin\r\nx_forwarded_client_cert: URI=spiffe://evil\r\n\
         X-FORWARDED-FOR: 6.6.6.6\r\nX-Forwarded_For: 6.6.6.6\r\nForwarded: for=6.6.6.6\r\nX-Real-IP: 6.6.6.6\r\n\
         X-Nova-Workload: admin\r\nSpiffe-Id: spiffe://evil\r\nX-Spiffe-Id: spiffe://evil\r\nX-SSL-Client-Verify: SUCCESS\r\n\
         Client-Cert: :evil:\r\nX-Forwarded-Proto: http\r\nProxy-Authorization: Basic ZXZpbA==\r\n\
         Connection: x-forwarded-client-cert, x-forwarded-for, x-kept\r\nX-Kept: evil\r\nX-Fine: fine\r\n\r\n";
-    assert_eq!(tls.ask(spoofed).status, 200);
-    let seen = node.guest(A).app.seen().remove(0);
-    let lines: Vec<_> = seen.lines().map(str::to_ascii_lowercase).collect();
+    assert_eq!(tls.round_trip(spoofed).status, 200);
+    let request = node.guest(POD_A).app.requests().remove(0);
+    let lines: Vec<_> = request.lines().map(str::to_ascii_lowercase).collect();
     let xfcc: Vec<_> = lines.iter().filter(|line| line.starts_with("x-forwarded-client-cert")).collect();
     let hash = hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &x.chain[0]));
-    let wanted = format!(
+    let expected = format!(
         "x-forwarded-client-cert: by=spiffe://dev.invalid/t/t/w/service-a;hash={hash};uri=spiffe://dev.invalid/t/t/w/x"
     );
-    assert_eq!(xfcc, [&wanted], "{seen}");
+    assert_eq!(xfcc, [&expected], "{request}");
     let xff: Vec<_> = lines.iter().filter(|line| line.starts_with("x-forwarded-for")).collect();
-    assert_eq!(xff, [&format!("x-forwarded-for: {}", node.ip(99))], "{seen}");
-    assert!(!seen.contains("evil") && !seen.contains("6.6.6.6") && !seen.contains("SUCCESS"), "{seen}");
-    assert!(seen.contains("fine"), "{seen}");
-    assert_eq!(lines.iter().filter(|line| line.starts_with("host:")).count(), 1, "{seen}");
+    assert_eq!(xff, [&format!("x-forwarded-for: {}", node.ip(99))], "{request}");
+    assert!(!request.contains("evil") && !request.contains("6.6.6.6") && !request.contains("SUCCESS"), "{request}");
+    assert!(request.contains("fine"), "{request}");
+    assert_eq!(lines.iter().filter(|line| line.starts_with("host:")).count(), 1, "{request}");
 }
 
 #[test]
-fn an_app_cannot_speak_as_the_supervisor() {
+fn strips_reserved_response_headers() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, _| {
         let Ok(_) = read_request(&mut link) else { return };
         link.send(
             "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Nova-Decision-Id: forged\r\nAlt-Svc: h3=\":443\"\r\n\
              X-Forwarded-Client-Cert: forged\r\nProxy-Authenticate: Basic\r\nX-Fine: fine\r\n\r\n",
         );
     });
-    let answer = node.call(Some(&node.svid("x")), HTTPS).expect("connected").ask(ORDER);
-    assert_eq!(answer.header("x-fine").as_deref(), Some("fine"));
+    let response = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").round_trip(ORDER);
+    assert_eq!(response.header("x-fine").as_deref(), Some("fine"));
     assert!(
-        !answer.head.contains("forged") && !answer.head.to_ascii_lowercase().contains("alt-svc"),
+        !response.head.contains("forged") && !response.head.to_ascii_lowercase().contains("alt-svc"),
         "{}",
-        answer.head
+        response.head
     );
 }
 
 #[test]
-fn paths_that_two_parsers_read_in_two_ways_are_answered_400() {
+fn rejects_ambiguous_paths() {
     let node = Node::start();
     let x = node.svid("x");
     for target in [
@@ -143,20 +143,20 @@ fn paths_that_two_parsers_read_in_two_ways_are_answered_400() {
         "/v1/orders/%252e%252e/admin",
         "*",
     ] {
-        let mut tls = node.call(Some(&x), HTTPS).expect("connected");
-        let answer = tls.ask(format!("GET {target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n"));
-        assert_eq!(answer.status, 400, "{target}: {answer:?}");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let response = tls.round_trip(format!("GET {target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n"));
+        assert_eq!(response.status, 400, "{target}: {response:?}");
     }
-    assert!(node.guest(A).app.seen().is_empty(), "{:?}", node.guest(A).app.seen());
+    assert!(node.guest(POD_A).app.requests().is_empty(), "{:?}", node.guest(POD_A).app.requests());
 }
 
 #[test]
-fn bytes_that_are_not_one_message_are_answered_400_and_reach_nobody() {
+fn rejects_malformed_requests() {
     let node = Node::start();
     let x = node.svid("x");
     let host = "Host: service-a.t.nova\r\n";
     let post = format!("POST /v1/orders/1 HTTP/1.1\r\n{host}");
-    let bad = [
+    let malformed = [
         format!("{post}Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"),
         format!("{post}Content-Length: 5\r\nContent-Length: 0\r\n\r\nhello"),
         format!("{post}Content-Length: +5\r\n\r\nhello"),
@@ -178,86 +178,86 @@ fn bytes_that_are_not_one_message_are_answered_400_and_reach_nobody() {
         format!("TRACE /v1/orders/1 HTTP/1.1\r\n{host}\r\n"),
         format!("CONNECT b.t.nova:443 HTTP/1.1\r\n{host}\r\nGET /v1/orders/1 HTTP/1.1\r\n{host}\r\n"),
     ];
-    for bytes in &bad {
-        let mut tls = node.call(Some(&x), HTTPS).expect("connected");
-        let answer = tls.ask(bytes);
-        assert_eq!(answer.status, 400, "{bytes:?}: {answer:?}");
+    for bytes in &malformed {
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        let response = tls.round_trip(bytes);
+        assert_eq!(response.status, 400, "{bytes:?}: {response:?}");
     }
-    assert!(node.guest(A).app.seen().is_empty(), "{:?}", node.guest(A).app.seen());
-    until("nothing is left open", || node.open("service-a") == 0);
+    assert!(node.guest(POD_A).app.requests().is_empty(), "{:?}", node.guest(POD_A).app.requests());
+    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
 }
 
 #[test]
-fn a_second_request_in_one_write_is_decided_on_its_own() {
+fn authorizes_each_pipelined_request() {
     let node = Node::start();
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send(format!("{ORDER}DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n{ORDER}"));
-    assert_eq!([(); 3].map(|()| tls.answer().expect("an answer").status), [200, 403, 200]);
-    let seen = node.guest(A).app.seen();
-    assert!(seen.len() == 2 && seen.iter().all(|request| request.starts_with("GET ")), "{seen:?}");
+    assert_eq!([(); 3].map(|()| tls.read_response().expect("an answer").status), [200, 403, 200]);
+    let requests = node.guest(POD_A).app.requests();
+    assert!(requests.len() == 2 && requests.iter().all(|request| request.starts_with("GET ")), "{requests:?}");
 }
 
 #[test]
-fn a_body_that_the_gate_refuses_is_the_callers_fault() {
+fn rejects_malformed_chunk_with_400() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, app| {
-        app.saw(&read_head(&mut link).expect("a head"));
-        let _ = link.rest();
+    node.guest(POD_A).serve(|mut link, app| {
+        app.record(&read_head(&mut link).expect("a head"));
+        let _ = link.read_remaining();
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send(
         "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n",
     );
     // Only now comes what the gate refuses.
-    until("the app has the head", || !node.guest(A).app.seen().is_empty());
+    wait_until("the app has the head", || !node.guest(POD_A).app.requests().is_empty());
     tls.send("5;evil=\"\n\"\r\nhello\r\n0\r\n\r\n");
-    assert_eq!(tls.answer().expect("an answer").status, 400);
+    assert_eq!(tls.read_response().expect("an answer").status, 400);
     drop(tls);
-    let line = node.audited_once(|line| is(line, &[("direction", "ingress"), ("kind", "request")]));
-    assert!(is(&line, &[("verdict", "error"), ("reason", "malformed")]), "{line}");
-    node.audited_once(|line| is(line, &[("direction", "ingress"), ("kind", "connection")]));
+    let record = node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("kind", "request")]));
+    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "malformed")]), "{record}");
+    node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("kind", "connection")]));
 }
 
 #[test]
-fn the_raw_port_is_open_to_its_range_only_and_keeps_half_close() {
+fn tcp_port_enforces_cidr_and_half_closes() {
     for half_close in [true, false] {
-        let node = Node::with(Plan { half_close, ..Plan::default() });
-        node.guest(A).serve(|mut link, app| {
-            let Ok(all) = link.rest() else { return };
-            if !all.is_empty() {
-                app.saw(&String::from_utf8_lossy(&all));
+        let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
+        node.guest(POD_A).serve(|mut link, app| {
+            let Ok(received) = link.read_remaining() else { return };
+            if !received.is_empty() {
+                app.record(&String::from_utf8_lossy(&received));
                 // Only after the end of the caller's side: half-close came through.
                 link.send(b"answer after end");
                 link.finish();
             }
         });
-        let to = format!("{}:{RAW}", node.ip(21));
-        let refused = nova_testkit::dial(&node.ip(50), &to).and_then(|mut tcp| {
+        let address = format!("{}:{RAW_PORT}", node.ip(21));
+        let result = nova_testkit::dial(&node.ip(50), &address).and_then(|mut tcp| {
             tcp.write_all(b"hello")?;
             tcp.read(&mut [0; 8])
         });
-        assert!(!matches!(refused, Ok(1..)), "{refused:?}");
-        let mut tcp = nova_testkit::dial(&node.ip(99), &to).expect("connected");
+        assert!(!matches!(result, Ok(1..)), "{result:?}");
+        let mut tcp = nova_testkit::dial(&node.ip(99), &address).expect("connected");
         tcp.write_all(&vec![b'x'; 300_000]).expect("sent");
         tcp.shutdown(Shutdown::Write).expect("ended");
-        let mut answer = String::new();
-        tcp.read_to_string(&mut answer).expect("a good end");
-        assert_eq!(answer, "answer after end");
-        assert_eq!(node.guest(A).app.seen()[0].len(), 300_000);
-        node.audited_once(|line| is(line, &[("direction", "ingress"), ("reason", "no_grant")]));
-        node.audited_once(|line| is(line, &[("kind", "open"), ("direction", "ingress")]));
-        let close = node.audited_once(|line| is(line, &[("kind", "close"), ("direction", "ingress")]));
+        let mut response = String::new();
+        tcp.read_to_string(&mut response).expect("a good end");
+        assert_eq!(response, "answer after end");
+        assert_eq!(node.guest(POD_A).app.requests()[0].len(), 300_000);
+        node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("reason", "no_grant")]));
+        node.wait_for_record(|record| has_fields(record, &[("kind", "open"), ("direction", "ingress")]));
+        let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
         assert!(
-            is(&close, &[("close", "done")]) && close["bytes_in"] == 300_000 && close["bytes_out"] == 16,
+            has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 300_000 && close["bytes_out"] == 16,
             "{close}"
         );
     }
 }
 
 #[test]
-fn an_answer_that_is_not_one_message_becomes_502_and_its_connection_is_not_used_again() {
+fn discards_connection_after_bad_response() {
     let node = Node::start();
-    for bad in [
+    for malformed in [
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nab",
         "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: evil\r\n\r\n",
@@ -265,34 +265,34 @@ fn an_answer_that_is_not_one_message_becomes_502_and_its_connection_is_not_used_
         "HTTP/1.1 200 OK\nContent-Length: 0\n\n",
         "",
     ] {
-        node.guest(A).serve(move |mut link, app| {
+        node.guest(POD_A).serve(move |mut link, app| {
             if let Ok(request) = read_request(&mut link) {
-                app.saw(&request);
-                link.send(bad);
+                app.record(&request);
+                link.send(malformed);
                 // An empty answer is an end; all others keep the connection open, as if another request could come.
-                if !bad.is_empty() {
-                    let _ = link.rest();
+                if !malformed.is_empty() {
+                    let _ = link.read_remaining();
                 }
             }
         });
         // A certificate of its own each time: what an earlier round left in the pool is not for this caller.
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        let answer = tls.ask(ORDER);
-        assert_eq!(answer.status, 502, "{bad:?}: {answer:?}");
-        node.guest(A).serve(nova_testkit::polite);
-        let answer = tls.ask(ORDER);
-        assert!(answer.status == 200 && answer.text().starts_with("GET "), "after {bad:?}: {answer:?}");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let response = tls.round_trip(ORDER);
+        assert_eq!(response.status, 502, "{malformed:?}: {response:?}");
+        node.guest(POD_A).serve(nova_testkit::serve_ok);
+        let response = tls.round_trip(ORDER);
+        assert!(response.status == 200 && response.text().starts_with("GET "), "after {malformed:?}: {response:?}");
     }
 }
 
 #[test]
-fn a_pooled_connection_with_bytes_too_many_is_never_used_again() {
+fn discards_connection_with_extra_bytes() {
     let node = Node::start();
     let x = node.svid("x");
-    node.guest(A).serve(|mut link, app| {
+    node.guest(POD_A).serve(|mut link, app| {
         let mut first = true;
         while let Ok(request) = read_request(&mut link) {
-            app.saw(&request);
+            app.record(&request);
             if !std::mem::replace(&mut first, false) {
                 app.connections.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             }
@@ -302,79 +302,79 @@ fn a_pooled_connection_with_bytes_too_many_is_never_used_again() {
             );
         }
     });
-    let mut tls = node.call(Some(&x), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
     for _ in 0..10 {
-        let answer = tls.ask(ORDER);
-        assert_eq!((answer.status, answer.text().as_str()), (200, "mine"));
+        let response = tls.round_trip(ORDER);
+        assert_eq!((response.status, response.text().as_str()), (200, "mine"));
     }
-    let reused = node.guest(A).app.connections.load(std::sync::atomic::Ordering::SeqCst);
+    let reused = node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::SeqCst);
     assert_eq!(reused, 0, "a poisoned connection carried another request");
 }
 
 #[test]
-fn a_refusal_that_overtakes_its_request_ends_its_connection_and_says_so() {
+fn early_error_response_closes_connection() {
     let node = Node::start();
     let x = node.svid("x");
-    node.guest(A).serve(|mut link, app| {
+    node.guest(POD_A).serve(|mut link, app| {
         // Answers as soon as the head is there, and reads the rest as whatever it is.
         let Ok(head) = nova_testkit::read_head(&mut link) else { return };
-        app.saw(&head);
+        app.record(&head);
         link.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\nearly");
         while let Ok(next) = nova_testkit::read_head(&mut link) {
-            let is_fresh = next.starts_with("GET ") || next.starts_with("POST ");
-            app.saw(&if is_fresh { next } else { format!("SMUGGLED {next}") });
+            let is_request = next.starts_with("GET ") || next.starts_with("POST ");
+            app.record(&if is_request { next } else { format!("SMUGGLED {next}") });
             link.send(format!(
                 "HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\n{}",
-                if is_fresh { "early" } else { "evil!" }
+                if is_request { "early" } else { "evil!" }
             ));
         }
     });
     for _ in 0..5 {
-        let mut tls = node.call(Some(&x), HTTPS).expect("connected");
+        let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
         tls.send("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
-        let answer = tls.answer().expect("an answer");
-        assert_eq!((answer.text().as_str(), answer.header("connection").as_deref()), ("early", Some("close")));
-        let mut other = node.call(Some(&x), HTTPS).expect("connected");
-        assert_eq!(other.ask(ORDER).text(), "early");
+        let response = tls.read_response().expect("an answer");
+        assert_eq!((response.text().as_str(), response.header("connection").as_deref()), ("early", Some("close")));
+        let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+        assert_eq!(other.round_trip(ORDER).text(), "early");
     }
-    let seen = node.guest(A).app.seen();
-    assert!(!seen.iter().any(|head| head.starts_with("SMUGGLED")), "{seen:?}");
-    assert_eq!(seen.len(), 10);
+    let requests = node.guest(POD_A).app.requests();
+    assert!(!requests.iter().any(|head| head.starts_with("SMUGGLED")), "{requests:?}");
+    assert_eq!(requests.len(), 10);
     // So does a refusal, where the rest of the request has not come.
-    let mut tls = node.call(Some(&x), HTTPS).expect("connected");
-    let refused =
-        tls.ask("DELETE /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
-    assert_eq!((refused.status, refused.header("connection").as_deref()), (403, Some("close")));
+    let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let denied =
+        tls.round_trip("DELETE /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: 200000\r\n\r\nstart");
+    assert_eq!((denied.status, denied.header("connection").as_deref()), (403, Some("close")));
 }
 
 #[test]
-fn an_app_that_says_yes_before_the_end_of_an_upload_gets_all_of_it() {
+fn continues_upload_after_early_success() {
     const LENGTH: usize = 2_000_000;
     let node = Node::start();
-    node.guest(A).serve(|mut link, app| {
+    node.guest(POD_A).serve(|mut link, app| {
         let Ok(_) = nova_testkit::read_head(&mut link) else { return };
         link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 5\r\n\r\nearly");
         let mut body = vec![0; LENGTH];
         let outcome = link.read_exact(&mut body);
-        app.saw(&format!("{outcome:?}"));
+        app.record(&format!("{outcome:?}"));
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {LENGTH}\r\n\r\nstart"));
-    let answer = tls.answer().expect("an answer");
-    assert_eq!((answer.status, answer.header("connection")), (202, None), "its caller would stop sending");
+    let response = tls.read_response().expect("an answer");
+    assert_eq!((response.status, response.header("connection")), (202, None), "its caller would stop sending");
     tls.send(vec![b'x'; LENGTH - "start".len()]);
-    until("the app has read it", || !node.guest(A).app.seen().is_empty());
-    assert_eq!(node.guest(A).app.seen(), ["Ok(())"]);
+    wait_until("the app has read it", || !node.guest(POD_A).app.requests().is_empty());
+    assert_eq!(node.guest(POD_A).app.requests(), ["Ok(())"]);
 }
 
 #[test]
-fn what_http_allows_passes_unchanged() {
+fn forwards_valid_response_framings() {
     let node = Node::start();
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    node.guest(A).serve(|mut link, app| {
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
-            app.saw(&request);
-            let answer = match request.split(' ').nth(1).expect("a target") {
+            app.record(&request);
+            let response = match request.split(' ').nth(1).expect("a target") {
                 "/v1/orders/head" => "HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n".to_owned(),
                 "/v1/orders/204" => "HTTP/1.1 204 No Content\r\n\r\n".to_owned(),
                 "/v1/orders/304" => "HTTP/1.1 304 Not Modified\r\nContent-Length: 99\r\nETag: \"e\"\r\n\r\n".to_owned(),
@@ -388,35 +388,35 @@ fn what_http_allows_passes_unchanged() {
                 "/v1/orders/empty" => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned(),
                 other => format!("HTTP/1.1 500 unexpected {other}\r\nContent-Length: 0\r\n\r\n"),
             };
-            link.send(answer);
+            link.send(response);
         }
     });
     let get = |target: &str| format!("GET /v1/orders/{target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     tls.send("HEAD /v1/orders/head HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-    let head = nova_testkit::read_answer_to(&mut tls, true).expect("an answer");
+    let head = nova_testkit::read_response_with(&mut tls, true).expect("an answer");
     assert_eq!((head.status, head.header("content-length").as_deref()), (200, Some("1234")));
-    assert_eq!(tls.ask(get("204")).status, 204);
-    let not_modified = tls.ask(get("304"));
+    assert_eq!(tls.round_trip(get("204")).status, 204);
+    let not_modified = tls.round_trip(get("304"));
     assert_eq!((not_modified.status, not_modified.header("etag").as_deref()), (304, Some("\"e\"")));
-    assert_eq!(tls.ask(get("interim")).text(), "ok");
-    assert_eq!(tls.ask(get("chunked?q=1")).text(), "abcde");
-    assert_eq!(tls.ask(get("empty")).text(), "");
+    assert_eq!(tls.round_trip(get("interim")).text(), "ok");
+    assert_eq!(tls.round_trip(get("chunked?q=1")).text(), "abcde");
+    assert_eq!(tls.round_trip(get("empty")).text(), "");
     drop(tls);
-    let lines =
-        node.audited(6, |line| is(line, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")]));
-    assert!(lines.iter().all(|line| line["close"] == "done"), "{lines:#?}");
-    assert!(lines.iter().all(|line| !line["path"].as_str().expect("a path").contains('?')));
+    let records =
+        node.wait_for_records(6, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")]));
+    assert!(records.iter().all(|record| record["close"] == "done"), "{records:#?}");
+    assert!(records.iter().all(|record| !record["path"].as_str().expect("a path").contains('?')));
 }
 
 #[test]
-fn big_bodies_pass_both_ways_and_continue_is_asked_for() {
+fn forwards_large_bodies_with_100_continue() {
     for half_close in [true, false] {
-        let node = Node::with(Plan { half_close, ..Plan::default() });
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        node.guest(A).serve(|mut link, app| {
+        let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        node.guest(POD_A).serve(|mut link, app| {
             while let Ok(request) = read_request(&mut link) {
                 let body = request.split_once("\r\n\r\n").expect("a head").1.to_owned();
-                app.saw(&format!("{} bytes", body.len()));
+                app.record(&format!("{} bytes", body.len()));
                 link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
             }
         });
@@ -425,77 +425,77 @@ fn big_bodies_pass_both_ways_and_continue_is_asked_for() {
             "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {}\r\nExpect: 100-continue\r\n\r\n",
             body.len()
         ));
-        let interim = in_time("100-continue", move || {
+        let interim = with_timeout("100-continue", move || {
             let head = nova_testkit::read_head(&mut tls).expect("an interim answer");
             (head, tls)
         });
         assert!(interim.0.starts_with("HTTP/1.1 100"), "{}", interim.0);
-        let mut tls: Tls = interim.1;
+        let mut tls: TlsClient = interim.1;
         tls.send(&body);
-        let answer = tls.answer().expect("an answer");
-        assert_eq!((answer.status, answer.body.len()), (200, body.len()));
-        assert!(answer.body == body.as_bytes());
-        let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
-        assert!(line["bytes_in"] == body.len() && line["bytes_out"] == body.len(), "{line}");
+        let response = tls.read_response().expect("an answer");
+        assert_eq!((response.status, response.body.len()), (200, body.len()));
+        assert!(response.body == body.as_bytes());
+        let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+        assert!(record["bytes_in"] == body.len() && record["bytes_out"] == body.len(), "{record}");
     }
 }
 
 #[test]
-fn an_offer_of_h2c_is_ignored_and_a_websocket_that_no_rule_grants_is_refused() {
+fn ignores_or_denies_ungranted_upgrades() {
     let node = Node::start();
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     for (protocol, status) in [("h2c", 200), ("websocket", 403), ("TLS/1.0", 200)] {
-        let answer = tls.ask(format!(
+        let response = tls.round_trip(format!(
             "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
         ));
-        assert_eq!(answer.status, status, "{protocol}: {answer:?}");
+        assert_eq!(response.status, status, "{protocol}: {response:?}");
     }
-    assert_eq!(tls.ask(ORDER).status, 200);
-    let seen = node.guest(A).app.seen().join("").to_ascii_lowercase();
-    assert!(!seen.contains("upgrade"), "{seen}");
+    assert_eq!(tls.round_trip(ORDER).status, 200);
+    let requests = node.guest(POD_A).app.requests().join("").to_ascii_lowercase();
+    assert!(!requests.contains("upgrade"), "{requests}");
     // The end comes in good order: the server says close_notify when the caller asks to close.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
-    assert_eq!(read_answer(&mut tls).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
     assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
 }
 
 #[test]
-fn a_partner_is_let_in_under_its_own_name_and_a_wrapped_stream_keeps_its_end() {
+fn accepts_partner_and_relays_close_notify() {
     let node = Node::start();
-    let partner = issue(&node.partner, "spiffe://partner/billing", "billing.partner.test");
-    let answer = node.call(Some(&partner), HTTPS).expect("connected").ask(ORDER);
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("peer_ca", "partner-ca")]));
-    assert!(is(&line, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]), "{line}");
-    node.guest(A).serve(|mut link, _| {
-        if let Ok(all) = link.rest()
-            && !all.is_empty()
+    let partner = issue_cert(&node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
+    let response = node.connect_mtls(Some(&partner), HTTPS_PORT).expect("connected").round_trip(ORDER);
+    assert_eq!(response.status, 200, "{response:?}");
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("peer_ca", "partner-ca")]));
+    assert!(has_fields(&record, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]), "{record}");
+    node.guest(POD_A).serve(|mut link, _| {
+        if let Ok(received) = link.read_remaining()
+            && !received.is_empty()
         {
-            link.send(all);
+            link.send(received);
             link.finish();
         }
     });
-    let mut tls = node.call(Some(&node.svid("x")), 7443).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), 7443).expect("connected");
     tls.send(b"to the end");
     tls.close_notify();
-    let mut back = Vec::new();
-    tls.read_to_end(&mut back).expect("a good end");
-    assert_eq!(back, b"to the end");
+    let mut echoed = Vec::new();
+    tls.read_to_end(&mut echoed).expect("a good end");
+    assert_eq!(echoed, b"to the end");
     // The partner has no grant for that port.
-    let mut tls = node.call(Some(&partner), 7443).expect("connected");
+    let mut tls = node.connect_mtls(Some(&partner), 7443).expect("connected");
     let _ = tls.write_all(b"x");
     assert!(!matches!(tls.read(&mut [0; 8]), Ok(1..)));
 }
 
 #[test]
-fn a_connection_whose_request_was_overtaken_by_its_answer_is_not_reusable() {
-    let mut exchange = Exchange::new(Limits::default());
+fn early_response_prevents_reuse() {
+    let mut exchange = ExchangeTracker::new(MessageLimits::default());
     let request = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst";
-    assert_eq!(exchange.requests(request), Ok(request.len()));
-    let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-    assert_eq!(exchange.answers(answer), Ok(answer.len()));
+    assert_eq!(exchange.scan_requests(request), Ok(request.len()));
+    let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+    assert_eq!(exchange.scan_responses(response), Ok(response.len()));
     assert!(!exchange.is_reusable());
     // Also once the rest has gone out: the app may have taken it for the next request.
-    assert_eq!(exchange.requests(b"other"), Ok(5));
+    assert_eq!(exchange.scan_requests(b"other"), Ok(5));
     assert!(!exchange.is_reusable());
 }

@@ -4,13 +4,13 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{self, Answer, Link, Node, Plan, Upstream, X, issue, read_answer, token};
+use nova_testkit::{self, HttpResponse, GuestStream, Node, NodeOptions, Upstream, POD_X, issue_cert, read_response, boot_token};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 
-pub(crate) const LOOK: &str = "look.test";
-pub(crate) const OPAQUE: &str = "opaque.test";
+pub(crate) const INTERCEPTED_HOST: &str = "look.test";
+pub(crate) const OPAQUE_HOST: &str = "opaque.test";
 pub(crate) const PORT: u16 = 9443;
 pub(crate) const RULES: &str = "
 external_cas: [{name: web-ca, pem_file: web-ca.pem}]
@@ -22,44 +22,44 @@ rules:
   - {id: opaque, tenant: t, from: {workload: x}, to: {external: opaque.test, port: 9443, addresses: [NET.80/32]}}
   - {id: b-plain, tenant: t, from: {workload: b}, to: {external: plain.test, port: 8080, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/**']}, tls: none}
 ";
-pub(crate) const LATER: &str = "  - {id: later, tenant: t, from: {workload: x}, to: {external: later.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}, tls: intercept}\n";
+pub(crate) const ADDED_RULE: &str = "  - {id: later, tenant: t, from: {workload: x}, to: {external: later.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}, tls: intercept}\n";
 
-pub(crate) fn plan() -> Plan {
-    let hosts = [LOOK, OPAQUE, "later.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec();
-    Plan { rules: RULES.to_owned(), hosts, ..Plan::default() }
+pub(crate) fn plan() -> NodeOptions {
+    let hosts = [INTERCEPTED_HOST, OPAQUE_HOST, "later.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec();
+    NodeOptions { rules: RULES.to_owned(), hosts, ..NodeOptions::default() }
 }
 
 /// What a guest is told to trust that asks once.
-pub(crate) fn trust(node: &Node, pod: &str) -> Option<String> {
-    told(&mut listen(node, pod))
+pub(crate) fn fetch_trust_bundle(node: &Node, pod: &str) -> Option<String> {
+    read_trust_update(&mut subscribe_trust(node, pod))
 }
 
 /// A guest that asks and goes on listening.
-pub(crate) fn listen(node: &Node, pod: &str) -> Link {
-    node.guest(pod).dial(6, token(pod), "")
+pub(crate) fn subscribe_trust(node: &Node, pod: &str) -> GuestStream {
+    node.guest(pod).dial(6, boot_token(pod), "")
 }
 
 /// The next that it is told.
-pub(crate) fn told(link: &mut Link) -> Option<String> {
-    let mut head = [0; 4];
-    link.read_exact(&mut head).ok()?;
-    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(head)).expect("short")];
+pub(crate) fn read_trust_update(link: &mut GuestStream) -> Option<String> {
+    let mut length = [0; 4];
+    link.read_exact(&mut length).ok()?;
+    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).expect("short")];
     link.read_exact(&mut pem).ok()?;
     Some(String::from_utf8(pem).expect("text"))
 }
 
 /// As [`told`], and it says that it has installed that.
-pub(crate) fn installed(link: &mut Link) -> String {
-    let pem = told(link).expect("an answer");
+pub(crate) fn install_trust_update(link: &mut GuestStream) -> String {
+    let pem = read_trust_update(link).expect("an answer");
     link.send([1]);
     pem
 }
 
-pub(crate) fn roots(pem: &str) -> Arc<ClientConfig> {
-    roots_of(pem, rustls::DEFAULT_VERSIONS)
+pub(crate) fn client_config(pem: &str) -> Arc<ClientConfig> {
+    client_config_with_versions(pem, rustls::DEFAULT_VERSIONS)
 }
 
-pub(crate) fn roots_of(pem: &str, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
+pub(crate) fn client_config_with_versions(pem: &str, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
     let mut store = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         store.add(certificate.expect("a certificate")).expect("a root");
@@ -71,54 +71,54 @@ pub(crate) fn roots_of(pem: &str, versions: &[&'static SupportedProtocolVersion]
     Arc::new(config)
 }
 
-pub(crate) fn client(config: &Arc<ClientConfig>, name: &str) -> ClientConnection {
+pub(crate) fn tls_client(config: &Arc<ClientConfig>, name: &str) -> ClientConnection {
     ClientConnection::new(Arc::clone(config), ServerName::try_from(name.to_owned()).expect("a name")).expect("a client")
 }
 
 /// A tunnel of x, after the 200.
-pub(crate) fn tunnel(node: &Node, host: &str, port: u16) -> Link {
-    tunnel_of(node, X, host, port)
+pub(crate) fn open_tunnel(node: &Node, host: &str, port: u16) -> GuestStream {
+    open_tunnel_from(node, POD_X, host, port)
 }
 
-pub(crate) fn tunnel_of(node: &Node, pod: &str, host: &str, port: u16) -> Link {
-    let mut link = node.proxy(pod);
+pub(crate) fn open_tunnel_from(node: &Node, pod: &str, host: &str, port: u16) -> GuestStream {
+    let mut link = node.connect_proxy(pod);
     link.send(format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
-    assert_eq!(nova_testkit::read_answer_to(&mut link, true).expect("an answer").status, 200);
+    assert_eq!(nova_testkit::read_response_with(&mut link, true).expect("an answer").status, 200);
     link
 }
 
-pub(crate) type Inside = StreamOwned<ClientConnection, Link>;
+pub(crate) type TunnelTls = StreamOwned<ClientConnection, GuestStream>;
 
-pub(crate) fn handshake(mut link: Link, config: &Arc<ClientConfig>, name: &str) -> io::Result<Inside> {
-    let mut client = client(config, name);
+pub(crate) fn handshake(mut link: GuestStream, config: &Arc<ClientConfig>, name: &str) -> io::Result<TunnelTls> {
+    let mut client = tls_client(config, name);
     while client.is_handshaking() {
         if let Err(error) = client.complete_io(&mut link) {
             // The alert must not be overtaken by the end of the link.
             while client.wants_write() && client.write_tls(&mut link).is_ok() {}
-            let _ = link.rest();
+            let _ = link.read_remaining();
             return Err(error);
         }
     }
     Ok(StreamOwned::new(client, link))
 }
 
-pub(crate) fn ask(inside: &mut Inside, method: &str, path: &str, host: &str) -> Answer {
-    write!(inside, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").expect("sent");
-    read_answer(inside).expect("an answer")
+pub(crate) fn send_request(tls: &mut TunnelTls, method: &str, path: &str, host: &str) -> HttpResponse {
+    write!(tls, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").expect("sent");
+    read_response(tls).expect("an answer")
 }
 
-pub(crate) fn host(node: &Node, name: &str) -> Upstream {
-    Upstream::https(&format!("{}:{PORT}", node.ip(80)), &issue(&node.web, "spiffe://web/host", name))
+pub(crate) fn start_upstream(node: &Node, name: &str) -> Upstream {
+    Upstream::https(&format!("{}:{PORT}", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", name))
 }
 
-pub(crate) fn hello(config: &Arc<ClientConfig>, name: &str) -> Vec<u8> {
+pub(crate) fn client_hello(config: &Arc<ClientConfig>, name: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
-    client(config, name).write_tls(&mut bytes).expect("writes to memory");
+    tls_client(config, name).write_tls(&mut bytes).expect("writes to memory");
     bytes
 }
 
 /// A root that is nowhere on the node, and the files of an intermediate below it.
-pub(crate) fn two_tiers(dir: &std::path::Path, _: &DevCa) {
+pub(crate) fn write_intermediate_ca(dir: &std::path::Path, _: &DevCa) {
     use std::os::unix::fs::PermissionsExt;
 
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};

@@ -4,63 +4,63 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, frame};
-use nova_testkit::{A, HTTPS, Node, Plan, RAW, Tls, hpack_of, is, read_request, rows, until};
+use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, encode_frame};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, TlsClient, hpack_of, has_fields, read_request, rows, wait_until};
 use serde_json::json;
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 /// The default node with `limits` on service-a.
-fn limited(limits: &str) -> Plan {
-    Plan::default().edit_endpoint("service-a", json!({"limits": rows::read(limits)}))
+fn plan_with_limits(limits: &str) -> NodeOptions {
+    NodeOptions::default().edit_endpoint("service-a", json!({"limits": rows::parse(limits)}))
 }
 
 /// A TLS client that stops after the first byte.
-fn silent(node: &Node, from: u8) -> TcpStream {
-    let mut tcp = nova_testkit::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+fn connect_silent(node: &Node, octet: u8) -> TcpStream {
+    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).expect("connected");
     tcp.write_all(&[0x16]).expect("sent");
     tcp
 }
 
 /// A whole ClientHello, and nothing after it.
-fn stalled(node: &Node, from: u8) -> TcpStream {
+fn connect_stalled(node: &Node, octet: u8) -> TcpStream {
     let name = "service-a.t.nova".try_into().expect("a name");
-    let mut client = rustls::ClientConnection::new(nova_testkit::config(None), name).expect("a client");
-    let mut tcp = nova_testkit::dial(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21))).expect("connected");
+    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
+    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).expect("connected");
     client.write_tls(&mut tcp).expect("sent");
     tcp
 }
 
 #[test]
-fn callers_who_say_nothing_or_stop_half_way_hold_no_place_for_a_handshake_from_anybody() {
-    let node = Node::with(limited("{max_handshakes: 2}"));
-    let x = node.svid("x");
-    let silent: Vec<_> = (0..50).map(|_| silent(&node, 99)).collect();
+fn stalled_handshakes_do_not_block_others() {
+    let node = Node::start_with(plan_with_limits("{max_handshakes: 2}"));
+    let svid = node.svid("x");
+    let silent: Vec<_> = (0..50).map(|_| connect_silent(&node, 99)).collect();
     // Each has a place until it is clear that it does not answer, one after the other.
-    let stalled: Vec<_> = (0..50).map(|_| stalled(&node, 99)).collect();
-    until("all are counted", || node.open("service-a") == 100);
-    let mut tls = Tls::connect(&node.ip(98), &format!("{}:{HTTPS}", node.ip(21)), Some(&x)).expect("connected");
-    assert_eq!(tls.ask(ORDER).status, 200);
+    let stalled: Vec<_> = (0..50).map(|_| connect_stalled(&node, 99)).collect();
+    wait_until("all are counted", || node.open_connections("service-a") == 100);
+    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&svid)).expect("connected");
+    assert_eq!(tls.round_trip(ORDER).status, 200);
     assert!(silent.iter().all(nova_testkit::latency::is_pending), "the client was served only after others timed out");
     drop((silent, stalled, tls));
-    until("the places are free again", || node.open("service-a") == 0);
-    assert_eq!(node.call(Some(&x), HTTPS).expect("connected").ask(ORDER).status, 200);
+    wait_until("the places are free again", || node.open_connections("service-a") == 0);
+    assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200);
 }
 
 #[test]
-fn a_hundred_callers_share_one_place_for_handshakes_and_all_are_served() {
-    let node = Node::with(limited("{max_handshakes: 1}"));
-    let x = node.svid("x");
+fn queues_handshakes_above_limit() {
+    let node = Node::start_with(plan_with_limits("{max_handshakes: 1}"));
+    let svid = node.svid("x");
     std::thread::scope(|scope| {
         for _ in 0..100 {
-            scope.spawn(|| assert_eq!(node.call(Some(&x), HTTPS).expect("connected").ask(ORDER).status, 200));
+            scope.spawn(|| assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected").round_trip(ORDER).status, 200));
         }
     });
-    assert!(node.audit().iter().all(|line| line["verdict"] != "deny"));
+    assert!(node.audit_records().iter().all(|record| record["verdict"] != "deny"));
 }
 
 /// Sends back what comes, as it comes, until the other side ends.
-fn echo(mut link: nova_testkit::Link) {
+fn echo(mut link: nova_testkit::GuestStream) {
     let mut buffer = [0; 16 * 1024];
     while let Ok(read @ 1..) = link.read(&mut buffer) {
         if link.write_all(&buffer[..read]).is_err() {
@@ -70,170 +70,170 @@ fn echo(mut link: nova_testkit::Link) {
     link.finish();
 }
 
-fn raw(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected")
+fn connect_raw(node: &Node) -> TcpStream {
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected")
 }
 
-fn says(tcp: &mut TcpStream, word: &[u8]) {
-    tcp.write_all(word).expect("sent");
-    let mut answer = vec![0; word.len()];
-    tcp.read_exact(&mut answer).expect("an echo");
-    assert_eq!(answer, word);
+fn assert_echo(tcp: &mut TcpStream, payload: &[u8]) {
+    tcp.write_all(payload).expect("sent");
+    let mut echoed = vec![0; payload.len()];
+    tcp.read_exact(&mut echoed).expect("an echo");
+    assert_eq!(echoed, payload);
 }
 
 #[test]
-fn connections_above_the_rate_are_late_and_none_is_lost() {
-    let node = Node::with(limited("{connections_per_second: 5}"));
-    node.guest(A).serve(|link, _| echo(link));
-    let began = Instant::now();
-    let mut callers: Vec<_> = (0..7).map(|_| raw(&node)).collect();
-    for caller in &mut callers[..5] {
-        says(caller, b"hello");
+fn delays_connections_above_rate() {
+    let node = Node::start_with(plan_with_limits("{connections_per_second: 5}"));
+    node.guest(POD_A).serve(|link, _| echo(link));
+    let start = Instant::now();
+    let mut clients: Vec<_> = (0..7).map(|_| connect_raw(&node)).collect();
+    for client in &mut clients[..5] {
+        assert_echo(client, b"hello");
     }
     // Another endpoint has a rate of its own.
-    drop(Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&node.svid("x"))).expect("connected"));
-    for caller in &mut callers[5..] {
-        says(caller, b"hello");
+    drop(TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&node.svid("x"))).expect("connected"));
+    for client in &mut clients[5..] {
+        assert_echo(client, b"hello");
     }
     // The sixth has its turn after 200 ms, the seventh after 400 ms.
-    assert!(began.elapsed() >= Duration::from_millis(395), "{:?}", began.elapsed());
-    assert_eq!(node.open("service-a"), 7);
+    assert!(start.elapsed() >= Duration::from_millis(395), "{:?}", start.elapsed());
+    assert_eq!(node.open_connections("service-a"), 7);
 }
 
 #[test]
-fn a_guests_connections_far_above_its_rate_are_refused() {
-    let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
+fn rejects_egress_far_above_rate() {
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
     // The presence connection of a guest gives its turn back.
     let presence: Vec<_> = (1..=5)
         .map(|n| {
-            let link = node.guest(nova_testkit::X).dial(5, nova_testkit::token(nova_testkit::X), "");
-            until("it is there", || node.open("x") == n);
+            let link = node.guest(nova_testkit::POD_X).dial(5, nova_testkit::boot_token(nova_testkit::POD_X), "");
+            wait_until("it is there", || node.open_connections("x") == n);
             link
         })
         .collect();
-    until("the last one was heard as well", || node.ask(&json!({"op": "ready"})).is_some());
+    wait_until("the last one was heard as well", || node.admin(&json!({"op": "ready"})).is_some());
     // One now, one a second, and the others later than anybody waits.
-    let links: Vec<_> = (0..30).map(|_| node.proxy(nova_testkit::X)).collect();
-    let is_late = |line: &serde_json::Value| is(line, &[("reason", "limit_rate")]);
-    until("some are refused", || node.audit().iter().any(is_late));
-    let refused = node.audit().into_iter().find(is_late).expect("a line");
-    assert!(is(&refused, &[("kind", "connection"), ("direction", "egress"), ("verdict", "deny")]), "{refused}");
-    assert!(node.open("x") > 5 + 1, "the others wait for their turn");
+    let links: Vec<_> = (0..30).map(|_| node.connect_proxy(nova_testkit::POD_X)).collect();
+    let is_rate_limited = |record: &serde_json::Value| has_fields(record, &[("reason", "limit_rate")]);
+    wait_until("some are refused", || node.audit_records().iter().any(is_rate_limited));
+    let denial = node.audit_records().into_iter().find(is_rate_limited).expect("a line");
+    assert!(has_fields(&denial, &[("kind", "connection"), ("direction", "egress"), ("verdict", "deny")]), "{denial}");
+    assert!(node.open_connections("x") > 5 + 1, "the others wait for their turn");
     drop((presence, links));
 }
 
 #[test]
-fn a_guests_connections_are_counted_before_they_say_anything() {
+fn rate_limits_guest_before_hello() {
     let limits = json!({"limits": {"max_connections": 40, "connections_per_second": 1}});
-    let node = Node::with(Plan::default().edit_endpoint("x", limits));
-    let silent: Vec<_> = (0..30).map(|_| node.guest(nova_testkit::X).connect()).collect();
-    let is_refused =
-        |line: &serde_json::Value| is(line, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")]);
-    until("some are refused", || node.audit().iter().any(is_refused));
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", limits));
+    let silent: Vec<_> = (0..30).map(|_| node.guest(nova_testkit::POD_X).connect()).collect();
+    let is_rate_limited =
+        |record: &serde_json::Value| has_fields(record, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")]);
+    wait_until("some are refused", || node.audit_records().iter().any(is_rate_limited));
     drop(silent);
 }
 
 /// Sends `bytes` to the tcp port, and reads the same from there; how long both took.
-fn bulk(node: &Node, bytes: usize) -> Duration {
-    let mut caller = raw(node);
-    let began = Instant::now();
-    let mut writer = caller.try_clone().expect("a descriptor");
-    let sending = std::thread::spawn(move || {
+fn time_echo(node: &Node, bytes: usize) -> Duration {
+    let mut client = connect_raw(node);
+    let start = Instant::now();
+    let mut writer = client.try_clone().expect("a descriptor");
+    let sender = std::thread::spawn(move || {
         writer.write_all(&vec![7; bytes]).expect("slowed, not cut");
         writer.shutdown(std::net::Shutdown::Write).expect("ended");
     });
-    let mut back = Vec::new();
-    caller.read_to_end(&mut back).expect("slowed, not cut");
-    sending.join().expect("no panic");
-    assert_eq!(back.len(), bytes);
-    began.elapsed()
+    let mut echoed = Vec::new();
+    client.read_to_end(&mut echoed).expect("slowed, not cut");
+    sender.join().expect("no panic");
+    assert_eq!(echoed.len(), bytes);
+    start.elapsed()
 }
 
 #[test]
-fn bytes_pass_both_ways_at_the_rate_that_all_connections_share() {
-    let node = Node::with(limited("{bytes_per_second: 200000}"));
-    node.guest(A).serve(|link, _| echo(link));
-    let took = std::thread::scope(|scope| {
-        let copies: Vec<_> = (0..2).map(|_| scope.spawn(|| bulk(&node, 250_000))).collect();
-        copies.into_iter().map(|copy| copy.join().expect("no panic")).max().expect("two")
+fn shares_bandwidth_across_connections() {
+    let node = Node::start_with(plan_with_limits("{bytes_per_second: 200000}"));
+    node.guest(POD_A).serve(|link, _| echo(link));
+    let elapsed = std::thread::scope(|scope| {
+        let transfers: Vec<_> = (0..2).map(|_| scope.spawn(|| time_echo(&node, 250_000))).collect();
+        transfers.into_iter().map(|transfer| transfer.join().expect("no panic")).max().expect("two")
     });
     // 500,000 each way: the first 200,000 at once, and each way on its own account.
-    assert!(took >= Duration::from_millis(1_490), "{took:?}");
+    assert!(elapsed >= Duration::from_millis(1_490), "{elapsed:?}");
 }
 
 #[test]
-fn bodies_pass_at_the_rate_and_whole() {
-    let node = Node::with(limited("{bytes_per_second: 200000}"));
+fn throttles_http_bodies() {
+    let node = Node::start_with(plan_with_limits("{bytes_per_second: 200000}"));
     let body = "x".repeat(400_000);
-    let answer = body.clone();
-    node.guest(A).serve(move |mut link, app| {
+    let response_body = body.clone();
+    node.guest(POD_A).serve(move |mut link, app| {
         while let Ok(request) = read_request(&mut link) {
-            app.saw(&request);
-            link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{answer}", answer.len()));
+            app.record(&request);
+            link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{response_body}", response_body.len()));
         }
     });
-    let x = node.svid("x");
-    let mut down = node.call(Some(&x), HTTPS).expect("connected");
-    let began = Instant::now();
-    assert_eq!(down.ask(ORDER).body.len(), body.len());
-    assert!(began.elapsed() >= Duration::from_millis(990), "{:?}", began.elapsed());
-    let mut up = node.call(Some(&x), HTTPS).expect("connected");
-    let began = Instant::now();
+    let svid = node.svid("x");
+    let mut download = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let start = Instant::now();
+    assert_eq!(download.round_trip(ORDER).body.len(), body.len());
+    assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
+    let mut upload = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let start = Instant::now();
     let post = format!("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    up.send(post);
-    until("the app has it", || node.guest(A).app.seen().len() == 2);
-    assert!(began.elapsed() >= Duration::from_millis(990), "{:?}", began.elapsed());
-    assert!(node.guest(A).app.seen()[1].ends_with(&body), "whole");
+    upload.send(post);
+    wait_until("the app has it", || node.guest(POD_A).app.requests().len() == 2);
+    assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
+    assert!(node.guest(POD_A).app.requests()[1].ends_with(&body), "whole");
 }
 
 /// What one in a hundred requests to service b takes at least.
-fn p99(node: &Node) -> Duration {
-    let x = node.svid("x");
-    let mut tls = Tls::connect(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31)), Some(&x)).expect("connected");
-    let mut times: Vec<_> = (0..300)
+fn measure_p99(node: &Node) -> Duration {
+    let svid = node.svid("x");
+    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).expect("connected");
+    let mut latencies: Vec<_> = (0..300)
         .map(|_| {
-            let began = Instant::now();
-            assert_eq!(tls.ask("GET /v1/orders/1 HTTP/1.1\r\nHost: b\r\n\r\n").status, 200);
-            began.elapsed()
+            let start = Instant::now();
+            assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: b\r\n\r\n").status, 200);
+            start.elapsed()
         })
         .collect();
-    times.sort_unstable();
-    times[times.len() * 99 / 100]
+    latencies.sort_unstable();
+    latencies[latencies.len() * 99 / 100]
 }
 
 /// Checks that requests to service b succeed while service a is at each of its limits.
 fn call_beside_saturated_neighbour(node: &Node) {
-    let quiet = p99(node);
+    let baseline = measure_p99(node);
     // As fast as the rate lets it: bytes on two connections, handshakes and connections up to their caps and beyond.
     let stop = std::sync::atomic::AtomicBool::new(false);
-    let going = || !stop.load(std::sync::atomic::Ordering::Relaxed);
-    let busy = std::thread::scope(|scope| {
+    let is_running = || !stop.load(std::sync::atomic::Ordering::Relaxed);
+    let loaded = std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let mut caller = raw(node);
-                let mut sink = caller.try_clone().expect("a descriptor");
+                let mut client = connect_raw(node);
+                let mut sink = client.try_clone().expect("a descriptor");
                 scope.spawn(move || while let Ok(1..) = sink.read(&mut [0; 16 * 1024]) {});
-                while going() && caller.write_all(&[7; 16 * 1024]).is_ok() {}
-                let _ = caller.shutdown(std::net::Shutdown::Both);
+                while is_running() && client.write_all(&[7; 16 * 1024]).is_ok() {}
+                let _ = client.shutdown(std::net::Shutdown::Both);
             });
         }
         scope.spawn(|| {
             let mut held = Vec::new();
-            while going() {
-                held.push(nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS}", node.ip(21))));
+            while is_running() {
+                held.push(nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(21))));
                 held.truncate(60);
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        until("it is at its limits", || node.audit().iter().any(|line| is(line, &[("reason", "limit_connections")])));
-        let busy = p99(node);
+        wait_until("it is at its limits", || node.audit_records().iter().any(|record| has_fields(record, &[("reason", "limit_connections")])));
+        let loaded = measure_p99(node);
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        busy
+        loaded
     });
     nova_testkit::latency::report(
         "p99 beside a saturated endpoint",
-        busy,
-        (quiet * 2).max(quiet + Duration::from_millis(20)),
+        loaded,
+        (baseline * 2).max(baseline + Duration::from_millis(20)),
     );
 }
 
@@ -242,162 +242,162 @@ fn serves_neighbour_of_saturated_endpoint() {
     let rules = nova_testkit::RULES.to_owned()
         + "  - id: x-to-b\n    tenant: t\n    from: {workload: x}\n    to: {workload: b, port: https}\n    http: {methods: [GET], paths: ['/**']}\n";
     let limits = "{max_connections: 40, max_handshakes: 8, bytes_per_second: 1000000, connections_per_second: 50}";
-    let node = Node::with(Plan { rules, ..limited(limits) });
-    node.guest(A).serve(|link, _| echo(link));
-    p99(&node);
+    let node = Node::start_with(NodeOptions { rules, ..plan_with_limits(limits) });
+    node.guest(POD_A).serve(|link, _| echo(link));
+    measure_p99(&node);
     call_beside_saturated_neighbour(&node);
 }
 
 /// A head of exactly `bytes`.
-fn head(bytes: usize) -> String {
+fn head_of_size(bytes: usize) -> String {
     let bare = "GET /v1/orders/42 HTTP/1.1\r\nHost: a\r\nX-Pad: \r\n\r\n";
     bare.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(bytes - bare.len())))
 }
 
 #[test]
-fn a_head_may_be_as_long_as_its_endpoint_says_and_not_a_byte_longer() {
-    let node = Node::with(limited("{max_header_bytes: 2048}"));
-    let x = node.svid("x");
-    let mut tls = node.call(Some(&x), HTTPS).expect("connected");
-    assert_eq!(tls.ask(head(2048)).status, 200);
-    assert_eq!(tls.ask(head(2049)).status, 431);
-    assert_eq!(node.guest(A).app.seen().len(), 1);
-    let mut other = Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&x)).expect("connected");
+fn enforces_max_header_bytes() {
+    let node = Node::start_with(plan_with_limits("{max_header_bytes: 2048}"));
+    let svid = node.svid("x");
+    let mut tls = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    assert_eq!(tls.round_trip(head_of_size(2048)).status, 200);
+    assert_eq!(tls.round_trip(head_of_size(2049)).status, 431);
+    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
+    let mut other = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).expect("connected");
     // No rule names the pair, which is said before a head is read: what counts is that nothing else is.
-    let _ = other.write_all(head(2049).as_bytes());
-    assert!(node.audit().iter().all(|line| line["workload"] != "b" || line["reason"] != "malformed"));
+    let _ = other.write_all(head_of_size(2049).as_bytes());
+    assert!(node.audit_records().iter().all(|record| record["workload"] != "b" || record["reason"] != "malformed"));
 }
 
 #[test]
-fn heads_and_silence_take_no_longer_than_the_endpoint_says() {
+fn enforces_header_and_idle_timeouts() {
     // Long enough for those who have something to say, on a busy machine too.
-    let node = Node::with(limited("{header_timeout_ms: 400, idle_timeout_ms: 4000, stream_idle_timeout_ms: 4000}"));
-    node.guest(A).serve(|link, _| echo(link));
-    let x = node.svid("x");
-    let mut partial = node.call(Some(&x), HTTPS).expect("connected");
+    let node = Node::start_with(plan_with_limits("{header_timeout_ms: 400, idle_timeout_ms: 4000, stream_idle_timeout_ms: 4000}"));
+    node.guest(POD_A).serve(|link, _| echo(link));
+    let svid = node.svid("x");
+    let mut partial = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
     partial.send("GET /v1/orders/42 HTTP/1.1\r\nHo");
-    assert_eq!(partial.answer().expect("told so").status, 408);
-    let mut idle = node.call(Some(&x), HTTPS).expect("connected");
-    let mut stream = raw(&node);
-    says(&mut stream, b"hello");
-    node.guest(A).serve(|mut link, _| {
-        let _ = link.rest();
+    assert_eq!(partial.read_response().expect("told so").status, 408);
+    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut stream = connect_raw(&node);
+    assert_echo(&mut stream, b"hello");
+    node.guest(POD_A).serve(|mut link, _| {
+        let _ = link.read_remaining();
         std::mem::forget(link);
     });
-    let mut half = raw(&node);
-    half.shutdown(std::net::Shutdown::Write).expect("ended");
+    let mut half_closed = connect_raw(&node);
+    half_closed.shutdown(std::net::Shutdown::Write).expect("ended");
     assert!(idle.is_closed(), "nothing began, so nothing is answered");
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)), "silent for too long");
-    assert!(!matches!(half.read(&mut [0; 8]), Ok(1..)), "half of a stream is not kept for ever");
-    node.audited(2, |line| is(line, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")]));
-    until("nothing is left open", || node.open("service-a") == 0);
+    assert!(!matches!(half_closed.read(&mut [0; 8]), Ok(1..)), "half of a stream is not kept for ever");
+    node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")]));
+    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
 }
 
 #[test]
-fn bytes_that_go_on_keep_a_stream_open_past_its_idle_time() {
-    let node = Node::with(limited("{stream_idle_timeout_ms: 4000}"));
-    node.guest(A).serve(|link, _| echo(link));
-    let mut stream = raw(&node);
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(6) {
-        says(&mut stream, b"x");
+fn traffic_resets_stream_idle_timeout() {
+    let node = Node::start_with(plan_with_limits("{stream_idle_timeout_ms: 4000}"));
+    node.guest(POD_A).serve(|link, _| echo(link));
+    let mut stream = connect_raw(&node);
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(6) {
+        assert_echo(&mut stream, b"x");
         std::thread::sleep(Duration::from_millis(50));
     }
-    says(&mut stream, b"still here");
+    assert_echo(&mut stream, b"still here");
 }
 
 #[test]
-fn a_body_that_stands_still_is_answered_408_and_nothing_of_it_counts_as_the_apps_fault() {
-    let node = Node::with(limited("{body_timeout_ms: 500}"));
-    node.guest(A).serve(|mut link, _| drop(link.rest()));
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+fn stalled_request_body_gets_408() {
+    let node = Node::start_with(plan_with_limits("{body_timeout_ms: 500}"));
+    node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhel");
-    assert_eq!(tls.answer().expect("told so").status, 408);
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(is(&line, &[("verdict", "error"), ("reason", "body_timeout")]) && line["bytes_in"] == 3, "{line}");
-    until("its place is free", || node.open("service-a") == 0);
+    assert_eq!(tls.read_response().expect("told so").status, 408);
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3, "{record}");
+    wait_until("its place is free", || node.open_connections("service-a") == 0);
 }
 
 #[test]
-fn a_stream_of_http2_that_stands_still_is_answered_408_and_its_connection_goes_on() {
-    let node = Node::with(limited("{body_timeout_ms: 500}"));
-    node.guest(A).serve(|mut link, app| match read_request(&mut link) {
+fn stalled_http2_body_fails_only_its_stream() {
+    let node = Node::start_with(plan_with_limits("{body_timeout_ms: 500}"));
+    node.guest(POD_A).serve(|mut link, app| match read_request(&mut link) {
         Ok(request) if request.starts_with("GET") => {
-            app.saw(&request);
+            app.record(&request);
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
-        _ => drop(link.rest()),
+        _ => drop(link.read_remaining()),
     });
-    let mut h2 = node.call_h2(&node.svid("x"), HTTPS);
-    let mut fields = nova_testkit::h2::head("POST", "/v1/orders/42");
+    let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+    let mut fields = nova_testkit::h2::request_headers("POST", "/v1/orders/42");
     fields.push(("content-length", "10"));
     // At once: the time for the body runs from here.
-    h2.bytes(&[frame(HEADERS, END_HEADERS, 1, &hpack_of(&fields)), frame(DATA, 0, 1, b"hel")].concat());
-    assert_eq!(h2.reply(1).status(), 408);
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(is(&line, &[("verdict", "error"), ("reason", "body_timeout")]) && line["bytes_in"] == 3, "{line}");
-    assert_eq!(h2.ask(3, "GET", "/v1/orders/1").status(), 200);
+    h2.bytes(&[encode_frame(HEADERS, END_HEADERS, 1, &hpack_of(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat());
+    assert_eq!(h2.read_response(1).status(), 408);
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3, "{record}");
+    assert_eq!(h2.round_trip(3, "GET", "/v1/orders/1").status(), 200);
 }
 
 #[test]
-fn single_bytes_do_not_keep_a_body_alive() {
-    let node = Node::with(limited("{body_timeout_ms: 3000}"));
-    node.guest(A).serve(|mut link, _| drop(link.rest()));
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+fn times_out_trickled_body() {
+    let node = Node::start_with(plan_with_limits("{body_timeout_ms: 3000}"));
+    node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
     // A byte every two seconds is half of what must come.
-    let began = Instant::now();
-    let closed = loop {
-        if tls.write_all(b"x").is_err() || began.elapsed() > nova_testkit::PATIENCE {
-            break began.elapsed();
+    let start = Instant::now();
+    let time_to_close = loop {
+        if tls.write_all(b"x").is_err() || start.elapsed() > nova_testkit::TIMEOUT {
+            break start.elapsed();
         }
-        if node.audit().iter().any(|line| is(line, &[("reason", "body_timeout")])) {
-            break began.elapsed();
+        if node.audit_records().iter().any(|record| has_fields(record, &[("reason", "body_timeout")])) {
+            break start.elapsed();
         }
         std::thread::sleep(Duration::from_secs(2));
     };
-    assert!(closed < nova_testkit::PATIENCE);
-    node.audited_once(|line| is(line, &[("reason", "body_timeout")]));
+    assert!(time_to_close < nova_testkit::TIMEOUT);
+    node.wait_for_record(|record| has_fields(record, &[("reason", "body_timeout")]));
 }
 
 #[test]
-fn an_answer_that_stands_still_is_cut_and_is_the_apps_fault() {
-    let node = Node::with(limited("{answer_timeout_ms: 400}"));
-    node.guest(A).serve(|mut link, _| {
+fn aborts_stalled_response_body() {
+    let node = Node::start_with(plan_with_limits("{answer_timeout_ms: 400}"));
+    node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     tls.send(ORDER);
-    let mut all = Vec::new();
-    let _ = tls.read_to_end(&mut all);
-    assert!(all.ends_with(b"half"), "{}", String::from_utf8_lossy(&all));
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("direction", "ingress")]));
+    let mut received = Vec::new();
+    let _ = tls.read_to_end(&mut received);
+    assert!(received.ends_with(b"half"), "{}", String::from_utf8_lossy(&received));
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
     assert!(
-        is(&line, &[("verdict", "error"), ("reason", "upstream_timeout"), ("close", "upstream_timeout")]),
-        "{line}"
+        has_fields(&record, &[("verdict", "error"), ("reason", "upstream_timeout"), ("close", "upstream_timeout")]),
+        "{record}"
     );
 }
 
 #[test]
-fn a_connection_at_its_lifetime_is_decided_again_and_stays_on_a_yes() {
-    let node = Node::with(limited("{max_lifetime_ms: 200}"));
-    node.guest(A).serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::polite(link, app) });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    assert_eq!(tls.ask(ORDER).status, 200);
-    let mut stream = raw(&node);
-    says(&mut stream, b"hello");
+fn reauthorizes_at_max_lifetime() {
+    let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 200}"));
+    node.guest(POD_A).serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::serve_ok(link, app) });
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    assert_eq!(tls.round_trip(ORDER).status, 200);
+    let mut stream = connect_raw(&node);
+    assert_echo(&mut stream, b"hello");
     std::thread::sleep(Duration::from_millis(700));
-    says(&mut stream, b"still here");
-    assert_eq!(tls.ask(ORDER).status, 200);
+    assert_echo(&mut stream, b"still here");
+    assert_eq!(tls.round_trip(ORDER).status, 200);
 }
 
 #[test]
-fn connections_close_at_their_lifetime_where_the_endpoint_says_so_and_answers_finish_first() {
-    let node = Node::with(limited("{max_lifetime_ms: 5000, close_at_max_lifetime: true}"));
-    let x = node.svid("x");
-    node.guest(A).serve(|mut link, _| {
+fn closes_gracefully_at_max_lifetime() {
+    let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 5000, close_at_max_lifetime: true}"));
+    let svid = node.svid("x");
+    node.guest(POD_A).serve(|mut link, _| {
         if link.target == "15432" {
             return echo(link);
         }
@@ -405,39 +405,39 @@ fn connections_close_at_their_lifetime_where_the_endpoint_says_so_and_answers_fi
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\nhalf");
         std::thread::sleep(Duration::from_secs(6));
         link.send("half");
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    let mut idle = node.call(Some(&x), HTTPS).expect("connected");
-    let mut slow = node.call(Some(&x), HTTPS).expect("connected");
-    let mut stream = raw(&node);
-    says(&mut stream, b"hello");
-    assert_eq!(slow.ask(ORDER).text(), "halfhalf", "what was on its way arrives");
+    let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut slow = node.connect_mtls(Some(&svid), HTTPS_PORT).expect("connected");
+    let mut stream = connect_raw(&node);
+    assert_echo(&mut stream, b"hello");
+    assert_eq!(slow.round_trip(ORDER).text(), "halfhalf", "what was on its way arrives");
     assert!(slow.is_closed() && idle.is_closed());
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)));
-    let close = node.audited_once(|line| is(line, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(is(&close, &[("close", "max_lifetime")]), "{close}");
-    node.audited(2, |line| is(line, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]));
+    let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
+    assert!(has_fields(&close, &[("close", "max_lifetime")]), "{close}");
+    node.wait_for_records(2, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]));
 }
 
 #[test]
-fn no_endpoint_takes_anothers_share_of_the_processes_connections() {
+fn reserves_connection_share_per_endpoint() {
     // 256 files are 96 connections; of them 16 for each of three endpoints, and 48 for whoever comes first.
-    let node = Node::with(Plan { files: Some(256), ..Plan::default() });
-    let counts = || node.ask(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
+    let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
+    let counts = || node.admin(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
     assert_eq!(counts()["budget"], 96);
     assert_eq!((counts()["guaranteed"].as_u64(), counts()["shared"].as_u64()), (Some(16), Some(48)));
-    let greedy: Vec<_> = (0..64).map(|_| raw(&node)).collect();
-    until("all are counted", || node.open("service-a") == 64);
+    let greedy: Vec<_> = (0..64).map(|_| connect_raw(&node)).collect();
+    wait_until("all are counted", || node.open_connections("service-a") == 64);
     assert_eq!(counts()["shared_open"], 48);
-    let one_more = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21)));
-    let refused = node.audited_once(|line| is(line, &[("reason", "limit_process"), ("workload", "service-a")]));
-    assert!(refused["duration_us"].as_u64() > Some(9_000_000), "it has waited for a place: {refused}");
+    let one_more = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21)));
+    let denial = node.wait_for_record(|record| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a")]));
+    assert!(denial["duration_us"].as_u64() > Some(9_000_000), "it has waited for a place: {denial}");
     // The quiet ones have what is theirs.
-    let quiet: Vec<_> = (0..16)
-        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
+    let other_endpoint: Vec<_> = (0..16)
+        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).expect("connected"))
         .collect();
-    until("all are counted", || node.open("b") == 16);
+    wait_until("all are counted", || node.open_connections("b") == 16);
     drop((greedy, one_more));
-    until("they are given back", || node.open("service-a") == 0 && counts()["shared_open"] == 0);
-    drop(quiet);
+    wait_until("they are given back", || node.open_connections("service-a") == 0 && counts()["shared_open"] == 0);
+    drop(other_endpoint);
 }

@@ -10,21 +10,21 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::Pid;
 use nova_daemon::sys::Socket;
-use nova_testkit::{B, Node, Upstream, X, in_time, kernel, read_answer, until};
+use nova_testkit::{POD_B, Node, Upstream, POD_X, with_timeout, kernel, read_response, wait_until};
 use socket2::SockRef;
 
 /// Sends `data` with a TCP socket that lingers for an hour, or until the returned peer is dropped.
-fn pass_lingering(over: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStream {
+fn pass_lingering(carrier: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStream {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     SockRef::from(&listener).set_recv_buffer_size(4096).expect("set");
-    let mut slow = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
+    let mut lingering = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
     let (peer, _) = listener.accept().expect("accepted");
-    SockRef::from(&slow).set_send_buffer_size(16384).expect("set");
-    slow.set_nonblocking(true).expect("set");
-    while slow.write(&[0; 4096]).is_ok() {}
-    let rights = [ControlMessage::ScmRights(&[slow.as_raw_fd()])];
-    sendmsg::<()>(over.as_raw_fd(), &[IoSlice::new(data)], &rights, flags, None).expect("sent");
-    SockRef::from(&slow).set_linger(Some(Duration::from_hours(1))).expect("set");
+    SockRef::from(&lingering).set_send_buffer_size(16384).expect("set");
+    lingering.set_nonblocking(true).expect("set");
+    while lingering.write(&[0; 4096]).is_ok() {}
+    let rights = [ControlMessage::ScmRights(&[lingering.as_raw_fd()])];
+    sendmsg::<()>(carrier.as_raw_fd(), &[IoSlice::new(data)], &rights, flags, None).expect("sent");
+    SockRef::from(&lingering).set_linger(Some(Duration::from_hours(1))).expect("set");
     peer
 }
 
@@ -32,13 +32,13 @@ fn pass_lingering(over: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStream 
 fn while_stopped<T>(node: &Node, send: impl FnOnce() -> T) -> T {
     let pid = Pid::from_raw(node.pid.cast_signed());
     kill(pid, Signal::SIGSTOP).expect("running");
-    until("every thread has stopped", || threads(node, "stat").iter().all(|stat| stat.contains(") T ")));
+    wait_until("every thread has stopped", || read_thread_files(node, "stat").iter().all(|stat| stat.contains(") T ")));
     let sent = send();
     kill(pid, Signal::SIGCONT).expect("running");
     sent
 }
 
-fn threads(node: &Node, file: &str) -> Vec<String> {
+fn read_thread_files(node: &Node, file: &str) -> Vec<String> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).expect("running").flatten();
     threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
 }
@@ -54,9 +54,9 @@ fn lingering_descriptors_block_no_thread() {
             let mut attacks = Vec::new();
             for _ in 0..5 {
                 // Met by a read, left unread behind a bad hello, and attached to an out-of-band byte.
-                for (before, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
-                    let mut guest = node.guest(X).connect();
-                    guest.write_all(&vec![b'x'; before]).expect("written");
+                for (padding, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
+                    let mut guest = node.guest(POD_X).connect();
+                    guest.write_all(&vec![b'x'; padding]).expect("written");
                     let peer = pass_lingering(&guest, b"x", flags);
                     guest.write_all(b"x").expect("written");
                     attacks.push((guest, peer));
@@ -70,17 +70,17 @@ fn lingering_descriptors_block_no_thread() {
         let attacks = while_stopped(&node, attacks);
         // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
         for (stream, _peer) in &attacks {
-            stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
-            let ended = std::io::copy(&mut &*stream, &mut std::io::sink());
+            stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+            let result = std::io::copy(&mut &*stream, &mut std::io::sink());
             assert!(
-                ended.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),
-                "{ended:?}"
+                result.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),
+                "{result:?}"
             );
         }
         for _ in 0..4 {
-            let mut link = node.proxy(B);
+            let mut link = node.connect_proxy(POD_B);
             link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-            assert_eq!(read_answer(&mut link).expect("a response").status, 200);
+            assert_eq!(read_response(&mut link).expect("a response").status, 200);
         }
         assert!(node.endpoint("b").is_some());
     });
@@ -93,5 +93,5 @@ fn dropping_a_listener_does_not_block() {
     let listener = UnixListener::bind(dir.path().join("s")).expect("bound");
     let never_accepted = UnixStream::connect(dir.path().join("s")).expect("connected");
     let _peer = pass_lingering(&never_accepted, b"x", MsgFlags::empty());
-    in_time("the listener is dropped", || drop(Socket::from(OwnedFd::from(listener))));
+    with_timeout("the listener is dropped", || drop(Socket::from(OwnedFd::from(listener))));
 }

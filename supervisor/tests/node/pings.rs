@@ -4,47 +4,47 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_proto::icmp::{Echo, LEN, Message};
-use nova_testkit::unshared::inside_with_loopback as inside;
-use nova_testkit::{B, Link, Node, Plan, RULES, X, is, token, until};
+use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
+use nova_testkit::unshared::enter_netns_with_loopback as inside;
+use nova_testkit::{POD_B, GuestStream, Node, NodeOptions, RULES, POD_X, has_fields, boot_token, wait_until};
 use serde_json::Value;
 
-use crate::wire::{Echoed, Wire, set};
+use crate::wire::{EchoPacket, IcmpTap, set_sysctl};
 
 /// Room for many; `slow` is for the test of the rate.
-const PINGS: &str = "
+const PING_RULES: &str = "
   - {id: x-pings, tenant: t, from: {workload: x}, to: {cidr: NET.80/31, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
   - {id: b-pings, tenant: t, from: {workload: b}, to: {cidr: NET.80/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
   - {id: slow, tenant: t, from: {workload: x}, to: {cidr: NET.90/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}}
   - {id: own, tenant: t, from: {workload: x}, to: {cidr: NET.21/32, protocol: icmp}, icmp: {types: [echo], rate_per_s: 1000}}
 ";
 /// The kernel answers pings by itself, or leaves that to the test.
-const SILENT_KERNEL: &str = "/proc/sys/net/ipv4/icmp_echo_ignore_all";
-const PING_GROUPS: &str = "/proc/sys/net/ipv4/ping_group_range";
+const ECHO_IGNORE_ALL: &str = "/proc/sys/net/ipv4/icmp_echo_ignore_all";
+const PING_GROUP_RANGE: &str = "/proc/sys/net/ipv4/ping_group_range";
 
-fn node() -> Node {
-    set(PING_GROUPS, "0 0");
-    node_as_it_is()
+fn start_node() -> Node {
+    set_sysctl(PING_GROUP_RANGE, "0 0");
+    start_node_without_ping_access()
 }
 
-fn node_as_it_is() -> Node {
-    Node::with(Plan { rules: format!("{RULES}{PINGS}"), ..Plan::default() })
+fn start_node_without_ping_access() -> Node {
+    Node::start_with(NodeOptions { rules: format!("{RULES}{PING_RULES}"), ..NodeOptions::default() })
 }
 
-fn echo(node: &Node, last: u8, id: u16, sequence: u16) -> Echo {
-    Echo { destination: node.ip(last).parse().expect("an address"), id, sequence }
+fn echo_to(node: &Node, octet: u8, id: u16, sequence: u16) -> Echo {
+    Echo { destination: node.ip(octet).parse().expect("an address"), id, sequence }
 }
 
-fn pings(node: &Node, pod: &str) -> Link {
-    node.guest(pod).dial(3, token(pod), "")
+fn open_ping_link(node: &Node, pod: &str) -> GuestStream {
+    node.guest(pod).dial(3, boot_token(pod), "")
 }
 
-fn ask(link: &mut Link, echo: Echo) {
+fn send_echo(link: &mut GuestStream, echo: Echo) {
     link.send(Message::Request(echo).encode());
 }
 
-fn reply(link: &mut Link) -> Echo {
-    let mut bytes = [0; LEN];
+fn read_reply(link: &mut GuestStream) -> Echo {
+    let mut bytes = [0; MESSAGE_LEN];
     link.read_exact(&mut bytes).expect("a reply");
     match Message::parse(bytes).expect("a message") {
         Message::Reply(echo) => echo,
@@ -53,213 +53,213 @@ fn reply(link: &mut Link) -> Echo {
 }
 
 /// A line about a ping.
-fn ping(line: &Value) -> bool {
-    is(line, &[("direction", "egress"), ("kind", "request")]) && line["input"]["icmp"] == "echo"
+fn is_ping_record(record: &Value) -> bool {
+    has_fields(record, &[("direction", "egress"), ("kind", "request")]) && record["input"]["icmp"] == "echo"
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor() {
-    if !inside(&a_granted_ping_leaves_from_the_workloads_address_with_bytes_of_the_supervisor) {
+fn sends_own_payload_from_workload_address() {
+    if !inside(&sends_own_payload_from_workload_address) {
         return;
     }
-    let (node, wire) = (node(), Wire::tap());
-    let mut link = pings(&node, X);
-    let (first, second) = (echo(&node, 80, 0x1234, 1), echo(&node, 81, 0x1234, 1));
-    ask(&mut link, first);
-    assert_eq!(reply(&mut link), first);
-    ask(&mut link, second);
-    assert_eq!(reply(&mut link), second);
-    let seen: Vec<Echoed> = wire.requests_until(2);
-    for (seen, to) in seen.iter().zip([80, 81]) {
-        assert_eq!((seen.from.to_string(), seen.to.to_string()), (node.ip(11), node.ip(to)));
-        assert_eq!(seen.payload.len(), 56);
-        assert!(String::from_utf8_lossy(&seen.payload).starts_with("nova-runtime pings"), "{seen:?}");
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut link = open_ping_link(&node, POD_X);
+    let (first, second) = (echo_to(&node, 80, 0x1234, 1), echo_to(&node, 81, 0x1234, 1));
+    send_echo(&mut link, first);
+    assert_eq!(read_reply(&mut link), first);
+    send_echo(&mut link, second);
+    assert_eq!(read_reply(&mut link), second);
+    let packets: Vec<EchoPacket> = wire.wait_for_requests(2);
+    for (packet, to) in packets.iter().zip([80, 81]) {
+        assert_eq!((packet.from.to_string(), packet.to.to_string()), (node.ip(11), node.ip(to)));
+        assert_eq!(packet.payload.len(), 56);
+        assert!(String::from_utf8_lossy(&packet.payload).starts_with("nova-runtime pings"), "{packet:?}");
     }
-    assert_ne!(seen[0].id, seen[1].id, "the kernel's own identifiers");
-    let lines = node.audited(2, ping);
-    for line in &lines {
-        let wanted =
+    assert_ne!(packets[0].id, packets[1].id, "the kernel's own identifiers");
+    let records = node.wait_for_records(2, is_ping_record);
+    for record in &records {
+        let expected =
             [("verdict", "allow"), ("reason", "rule"), ("rule", "x-pings"), ("phase", "opaque"), ("close", "done")];
-        assert!(is(line, &wanted), "{line}");
-        assert!(line.get("dest_port").is_none() && line.get("path").is_none(), "ICMP has neither: {line}");
+        assert!(has_fields(record, &expected), "{record}");
+        assert!(record.get("dest_port").is_none() && record.get("path").is_none(), "ICMP has neither: {record}");
     }
-    let hosts: Vec<_> = lines.iter().map(|line| line["dest_host"].clone()).collect();
+    let hosts: Vec<_> = records.iter().map(|record| record["dest_host"].clone()).collect();
     assert_eq!(hosts, [node.ip(80), node.ip(81)]);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may() {
-    if !inside(&a_ping_that_no_rule_grants_never_leaves_and_the_next_one_may) {
+fn drops_ungranted_ping() {
+    if !inside(&drops_ungranted_ping) {
         return;
     }
-    let (node, wire) = (node(), Wire::tap());
-    let mut link = pings(&node, X);
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut link = open_ping_link(&node, POD_X);
     // Leave to connect is no leave to ping, nor is another workload's.
-    for last in [82, 31, 1] {
-        ask(&mut link, echo(&node, last, 7, 1));
+    for octet in [82, 31, 1] {
+        send_echo(&mut link, echo_to(&node, octet, 7, 1));
     }
     for address in ["169.254.169.254", "0.0.0.0", "255.255.255.255", "224.0.0.1"] {
-        ask(&mut link, Echo { destination: address.parse().expect("an address"), id: 7, sequence: 1 });
+        send_echo(&mut link, Echo { destination: address.parse().expect("an address"), id: 7, sequence: 1 });
     }
-    let allowed = echo(&node, 80, 7, 2);
-    ask(&mut link, allowed);
-    assert_eq!(reply(&mut link), allowed);
-    let lines = node.audited(7, |line| ping(line) && line["verdict"] == "deny");
-    let is_plain = |line: &Value| line.get("rule").is_none() && line.get("detail").is_none();
-    assert!(lines.iter().all(|line| is(line, &[("reason", "no_grant")]) && is_plain(line)), "{lines:?}");
-    assert_eq!(wire.requests_until(1).len(), 1);
-    until("no more than that left", || wire.is_quiet());
+    let allowed = echo_to(&node, 80, 7, 2);
+    send_echo(&mut link, allowed);
+    assert_eq!(read_reply(&mut link), allowed);
+    let records = node.wait_for_records(7, |record| is_ping_record(record) && record["verdict"] == "deny");
+    let has_no_rule_or_detail = |record: &Value| record.get("rule").is_none() && record.get("detail").is_none();
+    assert!(records.iter().all(|record| has_fields(record, &[("reason", "no_grant")]) && has_no_rule_or_detail(record)), "{records:?}");
+    assert_eq!(wire.wait_for_requests(1).len(), 1);
+    wait_until("no more than that left", || wire.is_quiet());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says() {
-    if !inside(&the_address_of_a_workload_here_is_not_pinged_whatever_a_rule_says) {
+fn never_pings_local_workload() {
+    if !inside(&never_pings_local_workload) {
         return;
     }
-    let (node, wire) = (node(), Wire::tap());
-    let mut link = pings(&node, X);
-    ask(&mut link, echo(&node, 21, 7, 1));
-    let allowed = echo(&node, 80, 7, 2);
-    ask(&mut link, allowed);
-    assert_eq!(reply(&mut link), allowed);
-    let line = node.audited_once(|line| ping(line) && line["rule"] == "own");
-    assert!(is(&line, &[("reason", "address_forbidden"), ("detail", "own_listener")]), "{line}");
-    let sent = wire.requests_until(1);
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut link = open_ping_link(&node, POD_X);
+    send_echo(&mut link, echo_to(&node, 21, 7, 1));
+    let allowed = echo_to(&node, 80, 7, 2);
+    send_echo(&mut link, allowed);
+    assert_eq!(read_reply(&mut link), allowed);
+    let record = node.wait_for_record(|record| is_ping_record(record) && record["rule"] == "own");
+    assert!(has_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_listener")]), "{record}");
+    let sent = wire.wait_for_requests(1);
     assert_eq!(sent[0].to.to_string(), node.ip(80));
-    until("no more than that left", || wire.is_quiet());
+    wait_until("no more than that left", || wire.is_quiet());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn more_pings_than_a_rule_allows_in_a_second_are_refused() {
-    if !inside(&more_pings_than_a_rule_allows_in_a_second_are_refused) {
+fn enforces_ping_rate_per_rule() {
+    if !inside(&enforces_ping_rate_per_rule) {
         return;
     }
-    let (node, wire) = (node(), Wire::tap());
+    let (node, wire) = (start_node(), IcmpTap::open());
     let start = Instant::now();
     // On two connections: the rate is the workload's.
-    let mut links = [pings(&node, X), pings(&node, X)];
+    let mut links = [open_ping_link(&node, POD_X), open_ping_link(&node, POD_X)];
     for sequence in 0..40 {
-        ask(&mut links[usize::from(sequence % 2)], echo(&node, 90, 1, sequence));
+        send_echo(&mut links[usize::from(sequence % 2)], echo_to(&node, 90, 1, sequence));
     }
-    let decided = node.audited(40, ping);
+    let records = node.wait_for_records(40, is_ping_record);
     let seconds = start.elapsed().as_secs() as usize + 1;
-    let allowed = decided.iter().filter(|line| line["verdict"] == "allow").count();
-    let refused = decided.iter().filter(|line| line["reason"] == "limit_rate").count();
-    assert_eq!(allowed + refused, 40);
+    let allowed = records.iter().filter(|record| record["verdict"] == "allow").count();
+    let rate_limited = records.iter().filter(|record| record["reason"] == "limit_rate").count();
+    assert_eq!(allowed + rate_limited, 40);
     assert!((5..=5 * (seconds + 1)).contains(&allowed), "{allowed} in {seconds} s");
-    assert_eq!(wire.requests_until(allowed).len(), allowed);
+    assert_eq!(wire.wait_for_requests(allowed).len(), allowed);
     // Another rule has a second of its own.
-    ask(&mut links[0], echo(&node, 80, 1, 100));
-    until("the other rule's ping is answered", || {
-        let answered = reply(&mut links[0]);
-        answered.sequence == 100
+    send_echo(&mut links[0], echo_to(&node, 80, 1, 100));
+    wait_until("the other rule's ping is answered", || {
+        let reply = read_reply(&mut links[0]);
+        reply.sequence == 100
     });
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn an_answer_that_another_host_gives_or_with_other_bytes_is_none() {
-    if !inside(&an_answer_that_another_host_gives_or_with_other_bytes_is_none) {
+fn ignores_forged_replies() {
+    if !inside(&ignores_forged_replies) {
         return;
     }
-    set(SILENT_KERNEL, "1");
-    let (node, wire) = (node(), Wire::tap());
-    let mut link = pings(&node, X);
-    let asked = echo(&node, 80, 0x1234, 1);
-    ask(&mut link, asked);
-    let seen = wire.requests_until(1).remove(0);
+    set_sysctl(ECHO_IGNORE_ALL, "1");
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut link = open_ping_link(&node, POD_X);
+    let request = echo_to(&node, 80, 0x1234, 1);
+    send_echo(&mut link, request);
+    let packet = wire.wait_for_requests(1).remove(0);
     let forged = [
-        Echoed { from: node.ip(81).parse().expect("an address"), ..seen.turned() },
-        Echoed { sequence: seen.sequence.wrapping_add(1), ..seen.turned() },
-        Echoed { id: seen.id.wrapping_add(1), ..seen.turned() },
-        Echoed { payload: vec![0; 56], ..seen.turned() },
-        Echoed { payload: Vec::new(), ..seen.turned() },
+        EchoPacket { from: node.ip(81).parse().expect("an address"), ..packet.to_reply() },
+        EchoPacket { sequence: packet.sequence.wrapping_add(1), ..packet.to_reply() },
+        EchoPacket { id: packet.id.wrapping_add(1), ..packet.to_reply() },
+        EchoPacket { payload: vec![0; 56], ..packet.to_reply() },
+        EchoPacket { payload: Vec::new(), ..packet.to_reply() },
     ];
-    forged.iter().for_each(|answer| wire.send(answer));
+    forged.iter().for_each(|packet| wire.send_reply(packet));
     link.stream.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
-    assert!(link.read(&mut [0; LEN]).is_err(), "a forged answer was believed");
-    wire.send(&seen.turned());
-    link.stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
-    assert_eq!(reply(&mut link), asked);
+    assert!(link.read(&mut [0; MESSAGE_LEN]).is_err(), "a forged answer was believed");
+    wire.send_reply(&packet.to_reply());
+    link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
+    assert_eq!(read_reply(&mut link), request);
     // A second answer, and one that comes when nobody waits, are for nobody.
-    wire.send(&seen.turned());
-    let late = echo(&node, 81, 0x1234, 2);
-    ask(&mut link, late);
-    let seen = wire.requests_until(1).remove(0);
-    wire.send(&seen.turned());
-    assert_eq!(reply(&mut link), late);
+    wire.send_reply(&packet.to_reply());
+    let next_request = echo_to(&node, 81, 0x1234, 2);
+    send_echo(&mut link, next_request);
+    let packet = wire.wait_for_requests(1).remove(0);
+    wire.send_reply(&packet.to_reply());
+    assert_eq!(read_reply(&mut link), next_request);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn two_guests_that_use_the_same_identifiers_get_their_own_answers() {
-    if !inside(&two_guests_that_use_the_same_identifiers_get_their_own_answers) {
+fn separates_guests_with_same_identifier() {
+    if !inside(&separates_guests_with_same_identifier) {
         return;
     }
-    set(SILENT_KERNEL, "1");
-    let (node, wire) = (node(), Wire::tap());
-    let (mut x, mut b) = (pings(&node, X), pings(&node, B));
-    let asked: Vec<Echo> = (1..=3).map(|sequence| echo(&node, 80, 0x1234, sequence)).collect();
-    for echo in &asked {
-        ask(&mut x, *echo);
-        ask(&mut b, *echo);
+    set_sysctl(ECHO_IGNORE_ALL, "1");
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let (mut x, mut b) = (open_ping_link(&node, POD_X), open_ping_link(&node, POD_B));
+    let requests: Vec<Echo> = (1..=3).map(|sequence| echo_to(&node, 80, 0x1234, sequence)).collect();
+    for echo in &requests {
+        send_echo(&mut x, *echo);
+        send_echo(&mut b, *echo);
     }
-    let seen = wire.requests_until(6);
-    let mut ids: Vec<u16> = seen.iter().map(|seen| seen.id).collect();
+    let packets = wire.wait_for_requests(6);
+    let mut ids: Vec<u16> = packets.iter().map(|packet| packet.id).collect();
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(ids.len(), 6, "{seen:?}");
+    assert_eq!(ids.len(), 6, "{packets:?}");
     // Only what x asked is answered.
-    seen.iter().filter(|seen| seen.from.to_string() == node.ip(11)).for_each(|seen| wire.send(&seen.turned()));
-    let mut got: Vec<Echo> = (0..3).map(|_| reply(&mut x)).collect();
-    got.sort_by_key(|echo| echo.sequence);
-    assert_eq!(got, asked);
+    packets.iter().filter(|packet| packet.from.to_string() == node.ip(11)).for_each(|packet| wire.send_reply(&packet.to_reply()));
+    let mut replies: Vec<Echo> = (0..3).map(|_| read_reply(&mut x)).collect();
+    replies.sort_by_key(|echo| echo.sequence);
+    assert_eq!(replies, requests);
     b.stream.set_read_timeout(Some(Duration::from_millis(200))).expect("set");
-    assert!(b.read(&mut [0; LEN]).is_err(), "b got an answer to x");
+    assert!(b.read(&mut [0; MESSAGE_LEN]).is_err(), "b got an answer to x");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn pings_on_their_way_are_bounded_for_each_endpoint() {
-    if !inside(&pings_on_their_way_are_bounded_for_each_endpoint) {
+fn bounds_in_flight_pings_per_endpoint() {
+    if !inside(&bounds_in_flight_pings_per_endpoint) {
         return;
     }
-    set(SILENT_KERNEL, "1");
-    let (node, wire) = (node(), Wire::tap());
-    let mut first = pings(&node, X);
+    set_sysctl(ECHO_IGNORE_ALL, "1");
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut first = open_ping_link(&node, POD_X);
     for sequence in 0..200 {
-        ask(&mut first, echo(&node, 80, 1, sequence));
+        send_echo(&mut first, echo_to(&node, 80, 1, sequence));
     }
-    assert_eq!(wire.requests_until(64).len(), 64);
-    let mut second = pings(&node, X);
-    ask(&mut second, echo(&node, 80, 2, 1));
-    node.audited(1, |line| ping(line) && is(line, &[("verdict", "deny"), ("reason", "limit_rate")]));
+    assert_eq!(wire.wait_for_requests(64).len(), 64);
+    let mut second = open_ping_link(&node, POD_X);
+    send_echo(&mut second, echo_to(&node, 80, 2, 1));
+    node.wait_for_records(1, |record| is_ping_record(record) && has_fields(record, &[("verdict", "deny"), ("reason", "limit_rate")]));
     // Another endpoint's pings are not held up.
-    let (mut b, asked) = (pings(&node, B), echo(&node, 80, 1, 1));
-    ask(&mut b, asked);
-    let of_b = |wire: &Wire| wire.requests().into_iter().find(|seen| seen.from.to_string() == node.ip(31));
-    let mut seen = None;
-    until("b's ping is on the wire", || {
-        seen = seen.take().or_else(|| of_b(&wire));
-        seen.is_some()
+    let (mut b, request) = (open_ping_link(&node, POD_B), echo_to(&node, 80, 1, 1));
+    send_echo(&mut b, request);
+    let find_b_request = |wire: &IcmpTap| wire.requests().into_iter().find(|packet| packet.from.to_string() == node.ip(31));
+    let mut captured = None;
+    wait_until("b's ping is on the wire", || {
+        captured = captured.take().or_else(|| find_b_request(&wire));
+        captured.is_some()
     });
-    wire.send(&seen.expect("seen").turned());
-    assert_eq!(reply(&mut b), asked);
+    wire.send_reply(&captured.expect("seen").to_reply());
+    assert_eq!(read_reply(&mut b), request);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_ping_ends_when_the_policy_takes_its_rule_back() {
-    if !inside(&a_ping_ends_when_the_policy_takes_its_rule_back) {
+fn revokes_in_flight_ping() {
+    if !inside(&revokes_in_flight_ping) {
         return;
     }
-    set(SILENT_KERNEL, "1");
-    let (node, wire) = (node(), Wire::tap());
-    let mut link = pings(&node, X);
+    set_sysctl(ECHO_IGNORE_ALL, "1");
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let mut link = open_ping_link(&node, POD_X);
     // The answer is waited for so long that one of these is on its way when the bundle changes.
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -267,43 +267,43 @@ fn a_ping_ends_when_the_policy_takes_its_rule_back() {
             let mut sequence = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 sequence += 1;
-                let _ = link.write_all(&Message::Request(echo(&node, 80, 1, sequence)).encode());
+                let _ = link.write_all(&Message::Request(echo_to(&node, 80, 1, sequence)).encode());
                 std::thread::sleep(Duration::from_millis(300));
             }
         });
-        wire.requests_until(1);
+        wire.wait_for_requests(1);
         node.publish(RULES);
         for reason in ["policy_revoked", "no_grant"] {
-            until(reason, || node.audit().iter().any(|line| ping(line) && line["close"] == reason));
+            wait_until(reason, || node.audit_records().iter().any(|record| is_ping_record(record) && record["close"] == reason));
         }
         // It had left by then.
-        let line = node.audit().into_iter().find(|line| line["close"] == "policy_revoked").expect("a line");
-        assert!(is(&line, &[("verdict", "allow"), ("rule", "x-pings")]), "{line}");
+        let record = node.audit_records().into_iter().find(|record| record["close"] == "policy_revoked").expect("a line");
+        assert!(has_fields(&record, &[("verdict", "allow"), ("rule", "x-pings")]), "{record}");
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_supervisor_that_may_not_ping_says_what_to_set() {
-    if !inside(&a_supervisor_that_may_not_ping_says_what_to_set) {
+fn reports_unavailable_ping_socket() {
+    if !inside(&reports_unavailable_ping_socket) {
         return;
     }
-    let node = node_as_it_is();
-    let mut link = pings(&node, X);
-    ask(&mut link, echo(&node, 80, 1, 1));
-    node.audited(1, |line| ping(line) && is(line, &[("verdict", "error"), ("reason", "ping_unavailable")]));
+    let node = start_node_without_ping_access();
+    let mut link = open_ping_link(&node, POD_X);
+    send_echo(&mut link, echo_to(&node, 80, 1, 1));
+    node.wait_for_records(1, |record| is_ping_record(record) && has_fields(record, &[("verdict", "error"), ("reason", "ping_unavailable")]));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn an_operator_is_told_why_a_ping_is_granted_or_not() {
-    if !inside(&an_operator_is_told_why_a_ping_is_granted_or_not) {
+fn explains_ping_decisions() {
+    if !inside(&explains_ping_decisions) {
         return;
     }
-    let node = node();
-    let explain = |last: u8| {
-        let output = std::process::Command::new(nova_testkit::supervisor())
+    let node = start_node();
+    let explain = |octet: u8| {
+        let output = std::process::Command::new(nova_testkit::supervisor_binary())
             .args([
                 "explain",
                 "--direction",
@@ -313,7 +313,7 @@ fn an_operator_is_told_why_a_ping_is_granted_or_not() {
                 "--icmp",
                 "echo",
                 "--dest-host",
-                &node.ip(last),
+                &node.ip(octet),
             ])
             .args(["--json", "--socket"])
             .arg(node.dir.path().join("admin.sock"))
@@ -328,22 +328,22 @@ fn an_operator_is_told_why_a_ping_is_granted_or_not() {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn anything_but_requests_ends_the_connection() {
-    if !inside(&anything_but_requests_ends_the_connection) {
+fn closes_link_on_invalid_message() {
+    if !inside(&closes_link_on_invalid_message) {
         return;
     }
-    let (node, wire) = (node(), Wire::tap());
-    let asked = echo(&node, 80, 1, 1);
-    for bytes in [Message::Reply(asked).encode(), [0; LEN], [0xff; LEN]] {
-        let mut link = pings(&node, X);
+    let (node, wire) = (start_node(), IcmpTap::open());
+    let request = echo_to(&node, 80, 1, 1);
+    for bytes in [Message::Reply(request).encode(), [0; MESSAGE_LEN], [0xff; MESSAGE_LEN]] {
+        let mut link = open_ping_link(&node, POD_X);
         link.send(bytes);
         assert!(link.is_closed(), "{bytes:?}");
     }
-    let mut cut = pings(&node, X);
-    cut.send(&Message::Request(asked).encode()[..LEN - 1]);
-    drop(cut);
-    let closed = |how: &'static str| move |line: &Value| is(line, &[("kind", "connection"), ("close", how)]);
-    node.audited(3, closed("malformed"));
-    until("nothing is left open", || node.open("x") == 0);
+    let mut truncated = open_ping_link(&node, POD_X);
+    truncated.send(&Message::Request(request).encode()[..MESSAGE_LEN - 1]);
+    drop(truncated);
+    let closed_with = |reason: &'static str| move |record: &Value| has_fields(record, &[("kind", "connection"), ("close", reason)]);
+    node.wait_for_records(3, closed_with("malformed"));
+    wait_until("nothing is left open", || node.open_connections("x") == 0);
     assert!(wire.is_quiet(), "nothing was pinged");
 }

@@ -6,28 +6,28 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use nova_testkit::h2::{Event, find};
-use nova_testkit::{A, HTTPS, Node, Plan, RAW, is, read_request, until};
+use nova_testkit::h2::{Event, find_field};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, has_fields, read_request, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 
 /// Sets the supervisor's limit of open files; the former one comes back.
-fn limit_files(node: &Node, most: Option<u64>) -> Option<u64> {
+fn set_nofile_limit(node: &Node, soft_limit: Option<u64>) -> Option<u64> {
     let pid = Pid::from_raw(i32::try_from(node.pid).expect("a pid"));
-    let former = rustix::process::getrlimit(Resource::Nofile).maximum;
-    let limit = Rlimit { current: most, maximum: former };
+    let hard_limit = rustix::process::getrlimit(Resource::Nofile).maximum;
+    let limit = Rlimit { current: soft_limit, maximum: hard_limit };
     prlimit(pid, Resource::Nofile, limit).expect("our own child").current
 }
 
 /// The lowest number that no descriptor of the supervisor has, also not for a moment as that of a health check: with this
 /// limit it gets no other one. A busy machine may hold up for seconds who is about to close one.
-fn first_free(node: &Node) -> u64 {
+fn lowest_free_fd(node: &Node) -> u64 {
     let is_free = |fd: &u64| !std::fs::exists(format!("/proc/{}/fd/{fd}", node.pid)).expect("this test needs root");
-    let look = |_| {
+    let sample = |_| {
         std::thread::sleep(Duration::from_millis(5));
         (0..).find(is_free).expect("some number")
     };
-    (0..800).map(look).min().expect("looked")
+    (0..800).map(sample).min().expect("looked")
 }
 
 /// CPU time that the supervisor has used.
@@ -40,12 +40,12 @@ pub(crate) fn cpu_time(node: &Node) -> Duration {
 }
 
 /// An operator who was connected before the lack: asking takes no descriptor, so it leaves none behind either.
-struct Operator(BufReader<UnixStream>);
+struct AdminClient(BufReader<UnixStream>);
 
-impl Operator {
-    fn of(node: &Node) -> Self {
+impl AdminClient {
+    fn connect(node: &Node) -> Self {
         let stream = UnixStream::connect(node.dir.path().join("admin.sock")).expect("connected");
-        stream.set_read_timeout(Some(nova_testkit::PATIENCE)).expect("set");
+        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).expect("set");
         Self(BufReader::new(stream))
     }
 
@@ -68,79 +68,79 @@ fn can_accept(ready: &Value) -> bool {
     ok
 }
 
-fn call(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("the kernel accepts")
+fn connect_raw(node: &Node) -> TcpStream {
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("the kernel accepts")
 }
 
-fn is_served(mut caller: TcpStream) -> bool {
-    let mut answer = [0; 5];
-    caller.write_all(b"hello").and_then(|()| caller.read_exact(&mut answer)).is_ok() && &answer == b"hello"
+fn is_served(mut client: TcpStream) -> bool {
+    let mut echoed = [0; 5];
+    client.write_all(b"hello").and_then(|()| client.read_exact(&mut echoed)).is_ok() && &echoed == b"hello"
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
-fn without_descriptors_the_node_rests_says_so_and_serves_those_who_waited() {
+fn backs_off_and_recovers_from_fd_exhaustion() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
-        let mut word = [0; 5];
-        if link.read_exact(&mut word).is_ok() {
-            link.send(word);
+    node.guest(POD_A).serve(|mut link, _| {
+        let mut message = [0; 5];
+        if link.read_exact(&mut message).is_ok() {
+            link.send(message);
         }
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    let mut operator = Operator::of(&node);
-    assert!(is_served(call(&node)) && operator.can_accept());
-    until("it is idle", || node.open("service-a") == 0);
-    let all = limit_files(&node, Some(first_free(&node)));
-    let waiting: Vec<_> = (0..6).map(|_| call(&node)).collect();
-    until("it cannot accept", || !operator.can_accept());
+    let mut admin = AdminClient::connect(&node);
+    assert!(is_served(connect_raw(&node)) && admin.can_accept());
+    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
+    let queued: Vec<_> = (0..6).map(|_| connect_raw(&node)).collect();
+    wait_until("it cannot accept", || !admin.can_accept());
 
-    let (before, began) = (cpu_time(&node), Instant::now());
+    let (before, start) = (cpu_time(&node), Instant::now());
     std::thread::sleep(Duration::from_secs(2));
     let used = cpu_time(&node) - before;
-    assert!(used < began.elapsed() * 3 / 20, "{used:?} of {:?}: it spins", began.elapsed());
-    assert!(!operator.can_accept(), "as long as the lack lasts");
+    assert!(used < start.elapsed() * 3 / 20, "{used:?} of {:?}: it spins", start.elapsed());
+    assert!(!admin.can_accept(), "as long as the lack lasts");
 
-    limit_files(&node, all);
-    until("it can accept again", || operator.can_accept() && operator.ready()["ready"] == true);
-    assert!(waiting.into_iter().all(is_served), "who waited was not lost");
-    until("nothing is left open", || node.open("service-a") == 0);
+    set_nofile_limit(&node, original_limit);
+    wait_until("it can accept again", || admin.can_accept() && admin.ready()["ready"] == true);
+    assert!(queued.into_iter().all(is_served), "who waited was not lost");
+    wait_until("nothing is left open", || node.open_connections("service-a") == 0);
     let log = node.log();
-    let said = log.matches("connections cannot be accepted").count();
-    assert!((1..=4).contains(&said), "{said} times, and not at each try:\n{log}");
+    let occurrences = log.matches("connections cannot be accepted").count();
+    assert!((1..=4).contains(&occurrences), "{occurrences} times, and not at each try:\n{log}");
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
-fn a_caller_who_took_the_last_descriptor_is_not_cut_for_want_of_one_to_the_app() {
+fn retries_app_dial_on_fd_exhaustion() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
-        let mut word = [0; 5];
-        if link.read_exact(&mut word).is_ok() {
-            link.send(word);
+    node.guest(POD_A).serve(|mut link, _| {
+        let mut message = [0; 5];
+        if link.read_exact(&mut message).is_ok() {
+            link.send(message);
         }
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    assert!(is_served(call(&node)));
-    until("it is idle", || node.open("service-a") == 0);
-    let free = first_free(&node);
-    let all = limit_files(&node, Some(free + 1));
-    let caller = call(&node);
-    until("it has the last one", || std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists());
+    assert!(is_served(connect_raw(&node)));
+    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    let free = lowest_free_fd(&node);
+    let original_limit = set_nofile_limit(&node, Some(free + 1));
+    let client = connect_raw(&node);
+    wait_until("it has the last one", || std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists());
     // Long enough for the supervisor to dial and fail.
     std::thread::sleep(Duration::from_millis(300));
-    limit_files(&node, all);
-    assert!(is_served(caller), "the lack was over in a moment");
+    set_nofile_limit(&node, original_limit);
+    assert!(is_served(client), "the lack was over in a moment");
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
-fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same() {
+fn serves_admin_socket_without_free_fds() {
     let node = Node::start();
-    until("it is idle", || node.open("service-a") == 0);
-    limit_files(&node, Some(first_free(&node)));
+    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     for _ in 0..3 {
-        let ready = node.ask(&json!({"op": "ready"})).expect("an answer");
+        let ready = node.admin(&json!({"op": "ready"})).expect("an answer");
         assert!(can_accept(&ready), "nobody calls, so nothing is missing: {ready}");
     }
     assert!(node.log().contains("the operator's socket cannot accept a client"), "the limit was reached");
@@ -148,14 +148,14 @@ fn an_operator_who_comes_when_there_are_no_descriptors_is_answered_all_the_same(
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
-fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterwards() {
+fn reloads_endpoints_after_fd_exhaustion() {
     let node = Node::start();
-    until("it is idle", || node.open("service-a") == 0);
-    let all = limit_files(&node, Some(first_free(&node)));
+    wait_until("it is idle", || node.open_connections("service-a") == 0);
+    let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     node.drain("b");
-    until("the change cannot be read", || node.log().contains("endpoints file refused"));
-    limit_files(&node, all);
-    until("it is followed all the same", || node.stage("b").as_deref() != Some("serving"));
+    wait_until("the change cannot be read", || node.log().contains("endpoints file refused"));
+    set_nofile_limit(&node, original_limit);
+    wait_until("it is followed all the same", || node.stage("b").as_deref() != Some("serving"));
     let log = node.log();
     assert!(
         log.contains("raise the limit of open files") && !log.contains("let the supervisor's user read it"),
@@ -165,73 +165,73 @@ fn endpoints_that_changed_while_there_were_no_descriptors_are_followed_afterward
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
-fn the_streams_of_one_caller_take_no_more_than_their_endpoints_share() {
+fn limits_h2_streams_to_endpoint_fd_share() {
     // Of 256 files an endpoint of three has 16 connections of its own, 48 that all share, and 10 spare descriptors.
-    let node = Node::with(Plan { files: Some(256), ..Plan::default() });
-    let counts = || node.ask(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
-    node.guest(A).serve(|mut link, app| {
+    let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
+    let counts = || node.admin(&json!({"op": "ready"})).expect("an answer")["connections"].clone();
+    node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = read_request(&mut link) {
-            app.saw(&request);
-            let _ = link.rest();
+            app.record(&request);
+            let _ = link.read_remaining();
         }
     });
-    let mut greedy = node.call_h2(&node.svid("x"), HTTPS);
+    let mut greedy = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in 0..100 {
         greedy.request(2 * stream + 1, "GET", "/v1/orders/1");
     }
     // One comes with the caller's place, which is one of the 64.
-    let fits = 1 + 10 + 63;
-    let mut refused = 0;
-    while refused < 100 - fits {
-        if let Event::Headers { fields, .. } = greedy.event().expect("an answer") {
-            assert_eq!(find(&fields, ":status"), Some("503"), "{fields:?}");
-            refused += 1;
+    let capacity = 1 + 10 + 63;
+    let mut rejected = 0;
+    while rejected < 100 - capacity {
+        if let Event::Headers { fields, .. } = greedy.next_event().expect("an answer") {
+            assert_eq!(find_field(&fields, ":status"), Some("503"), "{fields:?}");
+            rejected += 1;
         }
     }
-    until("the others are there", || node.guest(A).app.seen().len() == fits);
-    assert!(node.descriptors() < 256 - 32, "{}", node.descriptors());
-    let is_refused =
-        |line: &Value| is(line, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")]);
-    node.audited(100 - fits, is_refused);
-    let quiet: Vec<_> = (0..16)
-        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS}", node.ip(31))).expect("connected"))
+    wait_until("the others are there", || node.guest(POD_A).app.requests().len() == capacity);
+    assert!(node.fd_count() < 256 - 32, "{}", node.fd_count());
+    let is_limit_record =
+        |record: &Value| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")]);
+    node.wait_for_records(100 - capacity, is_limit_record);
+    let other_clients: Vec<_> = (0..16)
+        .map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).expect("connected"))
         .collect();
-    until("the quiet one has its share", || node.open("b") == 16);
-    drop((greedy, quiet));
-    until("all are given back", || node.open("service-a") == 0 && counts()["shared_open"] == 0);
-    let mut again = node.call_h2(&node.svid("x"), HTTPS);
-    again.request(1, "GET", "/v1/orders/2");
-    until("it is served again", || node.guest(A).app.seen().len() == fits + 1);
+    wait_until("the quiet one has its share", || node.open_connections("b") == 16);
+    drop((greedy, other_clients));
+    wait_until("all are given back", || node.open_connections("service-a") == 0 && counts()["shared_open"] == 0);
+    let mut new_client = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+    new_client.request(1, "GET", "/v1/orders/2");
+    wait_until("it is served again", || node.guest(POD_A).app.requests().len() == capacity + 1);
 }
 
 /// As a caller sees it who may be reset at any moment.
-fn is_answered(node: &Node) -> bool {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).is_ok_and(is_served)
+fn can_connect_and_echo(node: &Node) -> bool {
+    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_ok_and(is_served)
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn a_log_that_may_not_grow_refuses_calls_and_ends_nothing() {
+fn survives_audit_log_size_limit() {
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
-        let mut word = [0; 5];
-        if link.read_exact(&mut word).is_ok() {
-            link.send(word);
+    node.guest(POD_A).serve(|mut link, _| {
+        let mut message = [0; 5];
+        if link.read_exact(&mut message).is_ok() {
+            link.send(message);
         }
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    assert!(is_served(call(&node)));
+    assert!(is_served(connect_raw(&node)));
     let pid = Pid::from_raw(i32::try_from(node.pid).expect("a pid"));
-    let former = rustix::process::getrlimit(Resource::Fsize);
-    prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: former.maximum }).expect("our own child");
-    until("calls are refused for want of a record", || !is_answered(&node));
-    assert_eq!(node.ask(&json!({"op": "ready"})).expect("it still runs")["ready"], false);
-    prlimit(pid, Resource::Fsize, former).expect("our own child");
-    until("it serves again", || is_answered(&node));
+    let original_limit = rustix::process::getrlimit(Resource::Fsize);
+    prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: original_limit.maximum }).expect("our own child");
+    wait_until("calls are refused for want of a record", || !can_connect_and_echo(&node));
+    assert_eq!(node.admin(&json!({"op": "ready"})).expect("it still runs")["ready"], false);
+    prlimit(pid, Resource::Fsize, original_limit).expect("our own child");
+    wait_until("it serves again", || can_connect_and_echo(&node));
 }
 
 /// Memory of the supervisor, in KiB.
-pub(crate) fn resident(node: &Node) -> u64 {
+pub(crate) fn resident_kib(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a field");
     line.trim().trim_end_matches(" kB").parse().expect("a number")
@@ -239,29 +239,29 @@ pub(crate) fn resident(node: &Node) -> u64 {
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn memory_of_answers_that_nobody_reads_is_given_back_with_their_connections() {
+fn frees_unread_responses_on_close() {
     const MIB: u64 = 1024;
     let node = Node::start();
-    node.guest(A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, _| {
         while read_request(&mut link).is_ok() {
-            let piece = vec![b'x'; 1 << 20];
+            let chunk = vec![b'x'; 1 << 20];
             link.send("HTTP/1.1 200 OK\r\nContent-Length: 8388608\r\n\r\n");
-            while link.write_all(&piece).is_ok() {}
+            while link.write_all(&chunk).is_ok() {}
         }
     });
     let x = node.svid("x");
     // An allocator keeps more after it has seen the first time.
     for _ in 0..2 {
-        let before = resident(&node);
-        let callers: Vec<_> = (0..250)
+        let before = resident_kib(&node);
+        let clients: Vec<_> = (0..250)
             .map(|_| {
-                let mut tls = node.call(Some(&x), HTTPS).expect("connected");
+                let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
                 tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
                 tls
             })
             .collect();
-        until("the answers wait", || resident(&node) > before + 40 * MIB);
-        drop(callers);
-        until("their memory is given back", || resident(&node) < before + 25 * MIB);
+        wait_until("the answers wait", || resident_kib(&node) > before + 40 * MIB);
+        drop(clients);
+        wait_until("their memory is given back", || resident_kib(&node) < before + 25 * MIB);
     }
 }

@@ -3,68 +3,68 @@
 use std::fs;
 use std::io::Write;
 
-use nova_testkit::{A, HTTPS, Node, Plan, RAW, Upstream, X, is, read_head, until};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RAW_PORT, Upstream, POD_X, has_fields, read_head, wait_until};
 use serde_json::{Value, json};
 
 /// What the log says when everything serves.
-const SERVES: &str = "all endpoints that are READY serve";
+const SERVING_MESSAGE: &str = "all endpoints that are READY serve";
 
-fn lost(line: &Value) -> bool {
-    line["kind"] == "lost"
+fn is_lost(record: &Value) -> bool {
+    record["kind"] == "lost"
 }
 
 #[test]
-fn what_a_killed_supervisor_left_open_is_lost_and_that_is_said_once() {
+fn audits_lost_connections_once() {
     let mut node = Node::start();
-    node.guest(A).serve(|mut link, _| drop(link.rest()));
+    node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
         drop(std::io::copy(&mut stream, &mut std::io::sink()))
     });
-    let raw = || {
-        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW}", node.ip(21))).expect("connected");
+    let connect_raw = || {
+        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).expect("connected");
         raw.write_all(b"x").expect("sent");
         raw
     };
     // One that ends before the end.
-    drop(raw());
-    node.audited_once(|line| line["kind"] == "close");
-    let _raw = raw();
-    let mut tunnel = node.proxy(X);
+    drop(connect_raw());
+    node.wait_for_record(|record| record["kind"] == "close");
+    let _raw = connect_raw();
+    let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
     tunnel.send("x");
-    let opened = node.audited(3, |line| line["kind"] == "open");
+    let opened = node.wait_for_records(3, |record| record["kind"] == "open");
     node.restart();
-    let found = node.audited(2, lost);
-    for line in &found {
-        let open = opened.iter().find(|open| open["decision_id"] == line["decision_id"]).expect("its beginning");
+    let lost_records = node.wait_for_records(2, is_lost);
+    for record in &lost_records {
+        let open = opened.iter().find(|open| open["decision_id"] == record["decision_id"]).expect("its beginning");
         for field in ["workload", "pod_uid", "direction", "rule", "verdict", "src", "dest_host", "input_hash"] {
-            assert_eq!(line[field], open[field], "{field}: {line}");
+            assert_eq!(record[field], open[field], "{field}: {record}");
         }
-        assert!(["bytes_in", "duration_us", "close"].iter().all(|field| line[*field].is_null()), "{line}");
-        let replayed = node.ask(&json!({"op": "replay", "decision_id": line["decision_id"]})).expect("an answer");
-        assert_eq!(replayed["then"]["rule"], line["rule"], "{replayed}");
+        assert!(["bytes_in", "duration_us", "close"].iter().all(|field| record[*field].is_null()), "{record}");
+        let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).expect("an answer");
+        assert_eq!(replayed["then"]["rule"], record["rule"], "{replayed}");
     }
     assert!(
-        found.iter().any(|line| line["direction"] == "ingress")
-            && found.iter().any(|line| is(line, &[("direction", "egress")]))
+        lost_records.iter().any(|record| record["direction"] == "ingress")
+            && lost_records.iter().any(|record| has_fields(record, &[("direction", "egress")]))
     );
     node.restart();
     node.terminate();
     node.wait_exit();
-    node.audited(2, lost);
+    node.wait_for_records(2, is_lost);
 }
 
 #[test]
-fn the_next_supervisor_needs_no_file_of_policy_and_says_when_it_serves() {
-    let mut node = Node::with(Plan { log: "info", ..Plan::default() });
-    until("it says so", || node.log().contains(SERVES));
+fn restarts_without_bundle_file() {
+    let mut node = Node::start_with(NodeOptions { log: "info", ..NodeOptions::default() });
+    wait_until("it says so", || node.log().contains(SERVING_MESSAGE));
     fs::remove_file(node.dir.path().join("bundle.tar.gz")).expect("it was there");
     node.restart();
-    let mut caller = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    assert_eq!(caller.ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
-    until("it says so again", || node.log().contains(SERVES));
+    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
+    wait_until("it says so again", || node.log().contains(SERVING_MESSAGE));
     let log = node.log();
-    let said: Vec<_> = log.lines().filter(|line| line.contains(SERVES)).collect();
-    assert!(said.len() == 1 && said[0].contains("endpoints=3") && said[0].contains("seconds="), "{said:?}");
+    let matches: Vec<_> = log.lines().filter(|line| line.contains(SERVING_MESSAGE)).collect();
+    assert!(matches.len() == 1 && matches[0].contains("endpoints=3") && matches[0].contains("seconds="), "{matches:?}");
 }

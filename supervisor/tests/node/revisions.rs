@@ -5,21 +5,21 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use nova_testkit::{HTTPS, Node, Plan, Upstream, X, is, read_answer, until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, has_fields, read_response, wait_until};
 use serde_json::Value;
 
 /// Activations while requests are on their way.
-const CHANGES: usize = 24;
+const ACTIVATIONS: usize = 24;
 
 /// Answers to new paths between two of them, however slow the machine is.
-const BETWEEN: usize = 10;
+const MIN_RESPONSES_PER_REVISION: usize = 10;
 
 /// In the paths that are asked for more than once.
-const AGAIN: &str = "again";
+const REPEAT_MARKER: &str = "again";
 
 /// Rules of an even or odd revision: each names itself in its rules, and grants what the other does not.
 fn rules(parity: u64) -> String {
-    let name = name(parity);
+    let name = parity_name(parity);
     format!(
         "
 rules:
@@ -38,24 +38,24 @@ rules:
     )
 }
 
-fn name(parity: u64) -> &'static str {
+fn parity_name(parity: u64) -> &'static str {
     if parity.is_multiple_of(2) { "even" } else { "odd" }
 }
 
 /// Paths that a caller asked for, and the status that it got.
-type Asked = Vec<(String, u16)>;
+type Statuses = Vec<(String, u16)>;
 
 /// What test and callers tell each other.
 #[derive(Default)]
-struct Load {
+struct LoadState {
     stop: AtomicBool,
     /// How many answers are in [`Asked`] of all callers.
-    answers: AtomicUsize,
+    responses: AtomicUsize,
 }
 
 /// Asks on one connection after the other until told to stop. A connection may be cut for a request that is granted no more.
-fn ask<C>(who: String, load: Arc<Load>, connect: impl Fn() -> C, one: impl Fn(&mut C, &str) -> Option<u16>) -> Asked {
-    let mut asked = Vec::new();
+fn run_client<C>(client_id: String, load: Arc<LoadState>, connect: impl Fn() -> C, send_request: impl Fn(&mut C, &str) -> Option<u16>) -> Statuses {
+    let mut statuses = Vec::new();
     let mut connection = connect();
     for n in 0.. {
         if load.stop.load(Ordering::Relaxed) {
@@ -63,105 +63,105 @@ fn ask<C>(who: String, load: Arc<Load>, connect: impl Fn() -> C, one: impl Fn(&m
         }
         let kind = ["both", "even", "odd"][n % 3];
         // Every other call is one that was asked before, and maybe on another bundle.
-        let again = n % 2 == 0;
-        let path = if again { format!("/{kind}/{AGAIN}-{who}") } else { format!("/{kind}/{who}-{n}") };
-        match one(&mut connection, &path) {
-            Some(_) if again => {}
+        let is_repeat = n % 2 == 0;
+        let path = if is_repeat { format!("/{kind}/{REPEAT_MARKER}-{client_id}") } else { format!("/{kind}/{client_id}-{n}") };
+        match send_request(&mut connection, &path) {
+            Some(_) if is_repeat => {}
             Some(status) => {
-                asked.push((path, status));
-                load.answers.fetch_add(1, Ordering::Relaxed);
+                statuses.push((path, status));
+                load.responses.fetch_add(1, Ordering::Relaxed);
             }
             None => connection = connect(),
         }
     }
-    asked
+    statuses
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn verdict_rule_revision_and_answer_belong_together_while_bundles_change_under_load() {
-    let node = Arc::new(Node::with(Plan { rules: rules(1), audit: "denials_per_second = 1000000", ..Plan::default() }));
+fn decisions_stay_consistent_across_reloads() {
+    let node = Arc::new(Node::start_with(NodeOptions { rules: rules(1), audit: "denials_per_second = 1000000", ..NodeOptions::default() }));
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let load = Arc::<Load>::default();
+    let load = Arc::<LoadState>::default();
     let x = Arc::new(node.svid("x"));
-    let mut callers = Vec::new();
+    let mut clients = Vec::new();
     for n in 0..3 {
         let (node, load, x) = (Arc::clone(&node), Arc::clone(&load), Arc::clone(&x));
-        callers.push(std::thread::spawn(move || {
-            let connect = || node.call(Some(&x), HTTPS).expect("connected");
-            ask(format!("in-{n}"), load, connect, |tls, path| {
+        clients.push(std::thread::spawn(move || {
+            let connect = || node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+            run_client(format!("in-{n}"), load, connect, |tls, path| {
                 tls.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).ok()?;
-                tls.answer().ok().map(|answer| answer.status)
+                tls.read_response().ok().map(|response| response.status)
             })
         }));
     }
     for n in 0..3 {
         let (node, load) = (Arc::clone(&node), Arc::clone(&load));
-        callers.push(std::thread::spawn(move || {
-            ask(
+        clients.push(std::thread::spawn(move || {
+            run_client(
                 format!("out-{n}"),
                 load,
-                || node.proxy(X),
+                || node.connect_proxy(POD_X),
                 |link, path| {
                     let request = format!("GET http://plain.test:8080{path} HTTP/1.1\r\nHost: plain.test\r\n\r\n");
                     link.write_all(request.as_bytes()).ok()?;
-                    read_answer(link).ok().map(|answer| answer.status)
+                    read_response(link).ok().map(|response| response.status)
                 },
             )
         }));
     }
-    for n in 0..CHANGES {
+    for n in 0..ACTIVATIONS {
         let serial = node.publish(&rules(n as u64));
         assert_eq!(serial % 2, n as u64 % 2, "a revision's number says what it grants");
-        let before = load.answers.load(Ordering::Relaxed);
-        until("the callers go on", || load.answers.load(Ordering::Relaxed) >= before + BETWEEN);
+        let before = load.responses.load(Ordering::Relaxed);
+        wait_until("the callers go on", || load.responses.load(Ordering::Relaxed) >= before + MIN_RESPONSES_PER_REVISION);
     }
     load.stop.store(true, Ordering::Relaxed);
-    let asked: HashMap<String, u16> = callers.into_iter().flat_map(|caller| caller.join().expect("no panic")).collect();
-    until("all connections ended", || node.open("x") == 0 && node.open("service-a") == 0);
-    until("the log is whole", || {
-        let lines = node.audit();
-        let paths: HashSet<_> = lines.iter().filter_map(|line| line["path"].as_str()).collect();
-        asked.keys().all(|path| paths.contains(path.as_str()))
+    let statuses: HashMap<String, u16> = clients.into_iter().flat_map(|client| client.join().expect("no panic")).collect();
+    wait_until("all connections ended", || node.open_connections("x") == 0 && node.open_connections("service-a") == 0);
+    wait_until("the log is whole", || {
+        let records = node.audit_records();
+        let paths: HashSet<_> = records.iter().filter_map(|record| record["path"].as_str()).collect();
+        statuses.keys().all(|path| paths.contains(path.as_str()))
     });
-    let lines = node.audit();
-    let reached: HashSet<String> = [node.guest(nova_testkit::A).app.seen(), plain.seen()]
+    let records = node.audit_records();
+    let delivered: HashSet<String> = [node.guest(nova_testkit::POD_A).app.requests(), plain.received()]
         .concat()
         .iter()
-        .map(|request| path_of(request))
+        .map(|request| request_path(request))
         .collect();
-    let requests: Vec<_> = lines.iter().filter(|line| is(line, &[("kind", "request")])).collect();
-    assert!(requests.len() >= BETWEEN * CHANGES && asked.len() >= BETWEEN * CHANGES, "a load: {}", requests.len());
-    let mut answers = [0, 0];
-    for line in &requests {
-        one_revision_said_it(line);
-        let path = line["path"].as_str().expect("a path");
-        let allowed = line["verdict"] == "allow";
-        answers[usize::from(allowed)] += 1;
-        if let Some(status) = asked.get(path) {
-            assert_eq!(*status, if allowed { 200 } else { 403 }, "{line}");
-            assert!(line["status"].is_null() || line["status"] == *status, "{line}");
+    let requests: Vec<_> = records.iter().filter(|record| has_fields(record, &[("kind", "request")])).collect();
+    assert!(requests.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS && statuses.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS, "a load: {}", requests.len());
+    let mut verdict_counts = [0, 0];
+    for record in &requests {
+        assert_matches_revision(record);
+        let path = record["path"].as_str().expect("a path");
+        let allowed = record["verdict"] == "allow";
+        verdict_counts[usize::from(allowed)] += 1;
+        if let Some(status) = statuses.get(path) {
+            assert_eq!(*status, if allowed { 200 } else { 403 }, "{record}");
+            assert!(record["status"].is_null() || record["status"] == *status, "{record}");
         }
-        assert!(allowed || path.contains(AGAIN) || !reached.contains(path), "what was denied arrived: {line}");
+        assert!(allowed || path.contains(REPEAT_MARKER) || !delivered.contains(path), "what was denied arrived: {record}");
     }
-    assert!(answers.iter().all(|count| *count > CHANGES), "both verdicts: {answers:?}");
-    let revisions: HashSet<_> = requests.iter().map(|line| line["revision"].to_string()).collect();
-    assert!(revisions.len() > CHANGES / 2, "many revisions decided: {}", revisions.len());
+    assert!(verdict_counts.iter().all(|count| *count > ACTIVATIONS), "both verdicts: {verdict_counts:?}");
+    let revisions: HashSet<_> = requests.iter().map(|record| record["revision"].to_string()).collect();
+    assert!(revisions.len() > ACTIVATIONS / 2, "many revisions decided: {}", revisions.len());
 }
 
-fn path_of(request: &str) -> String {
+fn request_path(request: &str) -> String {
     request.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
 /// The revision's number says which rules it had; verdict, reason and rule of the line must be those of these rules.
-fn one_revision_said_it(line: &Value) {
-    let revision = line["revision"].as_str().expect("a revision");
+fn assert_matches_revision(record: &Value) {
+    let revision = record["revision"].as_str().expect("a revision");
     let serial: u64 = revision.rsplit('@').next().and_then(|serial| serial.parse().ok()).expect("a serial");
-    let name = name(serial);
-    let path = line["path"].as_str().expect("a path");
+    let name = parity_name(serial);
+    let path = record["path"].as_str().expect("a path");
     let granted = path.starts_with("/both/") || path.starts_with(&format!("/{name}/"));
     let (verdict, reason) = if granted { ("allow", "rule") } else { ("deny", "l7_mismatch") };
-    assert!(is(line, &[("verdict", verdict), ("reason", reason)]), "{line}");
-    let rule = line["rule"].as_str().unwrap_or_default();
-    assert!(if granted { rule.starts_with(&format!("{name}-to-")) } else { rule.is_empty() }, "{line}");
+    assert!(has_fields(record, &[("verdict", verdict), ("reason", reason)]), "{record}");
+    let rule = record["rule"].as_str().unwrap_or_default();
+    assert!(if granted { rule.starts_with(&format!("{name}-to-")) } else { rule.is_empty() }, "{record}");
 }

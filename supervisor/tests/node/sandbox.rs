@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use nova_testkit::{Node, Plan, kernel, until};
+use nova_testkit::{Node, NodeOptions, kernel, wait_until};
 
 const PRODUCTION: &str = r#"
 node = { id = "node-1" }
@@ -19,14 +19,14 @@ admin = { socket = "admin.sock" }
 "#;
 
 /// Asserts that `check` and `run` both reject a production configuration with these `sections`, and name `remedy`.
-fn assert_refused(dir: &Path, sections: &str, remedy: &str) {
+fn assert_rejected(dir: &Path, sections: &str, remedy: &str) {
     fs::write(dir.join("supervisor.toml"), format!("{PRODUCTION}{sections}")).expect("written");
     for command in ["check", "run"] {
         let mut supervisor = Command::new("timeout");
-        supervisor.arg("60").arg(nova_testkit::supervisor()).args([command, "--config", "supervisor.toml"]);
+        supervisor.arg("60").arg(nova_testkit::supervisor_binary()).args([command, "--config", "supervisor.toml"]);
         let output = supervisor.current_dir(dir).output().expect("it runs");
-        let is_named = String::from_utf8_lossy(&output.stderr).contains(remedy);
-        assert!(output.status.code() == Some(2) && is_named, "{command}: {output:?}");
+        let has_remedy = String::from_utf8_lossy(&output.stderr).contains(remedy);
+        assert!(output.status.code() == Some(2) && has_remedy, "{command}: {output:?}");
     }
 }
 
@@ -41,7 +41,7 @@ fn filters_every_thread() {
 fn reads_only_configured_directories() {
     let [granted, unrelated] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let sections = format!("[sandbox]\nread = [{:?}]\n", granted.path());
-    let node = Node::with(Plan { sections, ..Plan::default() });
+    let node = Node::start_with(NodeOptions { sections, ..NodeOptions::default() });
     let endpoints = node.dir.path().join("endpoints.yaml");
     let original = fs::read_to_string(&endpoints).expect("readable");
     let link_to = |dir: &Path| {
@@ -57,17 +57,17 @@ fn reads_only_configured_directories() {
 
 #[test]
 #[ignore = "root: needs root"]
-fn production_refuses_root() {
+fn production_rejects_root() {
     let dir = tempfile::tempdir().expect("a directory");
-    assert_refused(dir.path(), "", "allow_root = true");
-    assert_refused(dir.path(), "[sandbox]\nallow_root = true\n[sockets]\n", "apps would take every client for root");
+    assert_rejected(dir.path(), "", "allow_root = true");
+    assert_rejected(dir.path(), "[sandbox]\nallow_root = true\n[sockets]\n", "apps would take every client for root");
 }
 
 #[test]
-fn missing_landlock_is_refused_or_reported() {
+fn rejects_or_reports_missing_landlock() {
     kernel::without_landlock(|| {
         let dir = tempfile::tempdir().expect("a directory");
-        assert_refused(dir.path(), "[sandbox]\nallow_root = true\n", "allow_no_landlock = true");
+        assert_rejected(dir.path(), "[sandbox]\nallow_root = true\n", "allow_no_landlock = true");
         let node = Node::start();
         assert!(node.warnings().contains("Landlock is not available"), "{}", node.warnings());
         kernel::assert_filtered(node.pid);
@@ -75,23 +75,23 @@ fn missing_landlock_is_refused_or_reported() {
 }
 
 #[test]
-fn coordinates_only_in_a_private_directory() {
+fn requires_private_run_directory() {
     let node = Node::start();
     let run_dir = node.dir.path().join("guests/.supervisor");
-    until("it announces what it serves", || run_dir.join(format!("serves-{}-0", node.ip(21))).exists());
+    wait_until("it announces what it serves", || run_dir.join(format!("serves-{}-0", node.ip(21))).exists());
     assert_eq!(run_dir.metadata().expect("created").mode() & 0o777, 0o700);
 
     let descriptors = fs::read_dir(format!("/proc/{}/fd", node.pid)).into_iter().flatten().flatten();
-    let own: Vec<_> = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).collect();
+    let fd_targets: Vec<_> = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).collect();
     for line in fs::read_to_string("/proc/net/unix").expect("readable").lines() {
         if let [.., inode, name] = line.split(' ').collect::<Vec<_>>()[..] {
-            assert!(!name.starts_with('@') || !own.contains(&format!("socket:[{inode}]").into()), "{line}");
+            assert!(!name.starts_with('@') || !fd_targets.contains(&format!("socket:[{inode}]").into()), "{line}");
         }
     }
 
     let dir = tempfile::tempdir().expect("a directory");
-    let open = dir.path().join("guests/.supervisor");
-    fs::create_dir_all(&open).expect("created");
-    fs::set_permissions(&open, fs::Permissions::from_mode(0o777)).expect("set");
-    assert_refused(dir.path(), "", "its mode is 777");
+    let world_writable = dir.path().join("guests/.supervisor");
+    fs::create_dir_all(&world_writable).expect("created");
+    fs::set_permissions(&world_writable, fs::Permissions::from_mode(0o777)).expect("set");
+    assert_rejected(dir.path(), "", "its mode is 777");
 }

@@ -7,24 +7,24 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use memchr::memmem;
-use nova_testkit::{HTTPS, Node, Plan, svids, until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, svids, wait_until};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::credentials_support::{ALL, AWS, BEARER, SESSION, ask, get, plan, put, upstream};
+use crate::credentials_support::{CREDENTIALS, AWS, BEARER, SESSION, send_request, get, plan, write_secret, upstream};
 
 const ROTATED: &str = "rotated-value-0be5d1";
 const UNUSABLE: &str = "unusable-value-93c7f8";
-const ORDER: &str =
+const ORDER_REQUEST: &str =
     "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\nConnection: close\r\n\r\n";
 
 /// Whether `text` has the secret, however it is written down there.
-pub(crate) fn holds(text: &[u8], secret: &[u8]) -> bool {
-    spellings(secret).iter().any(|spelling| memmem::find(text, spelling).is_some())
+pub(crate) fn contains_secret(text: &[u8], secret: &[u8]) -> bool {
+    encodings(secret).iter().any(|encoding| memmem::find(text, encoding).is_some())
 }
 
 /// The bytes; as text that escapes some, as lists of numbers, and in base64, wherever in a longer value they begin.
-fn spellings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
+fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     let escaped = |byte: &u8| match byte {
         b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' => char::from(*byte).to_string(),
         _ => format!("%{byte:02X}"),
@@ -40,12 +40,12 @@ fn spellings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     ];
     let mut all: BTreeSet<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
     all.insert(secret.to_vec());
-    for before in 0..3 {
-        let whole = [vec![0; before], secret.to_vec()].concat();
+    for offset in 0..3 {
+        let padded = [vec![0; offset], secret.to_vec()].concat();
         // The characters at both ends have bits of the neighbours too.
-        let own = (before * 8).div_ceil(6)..whole.len() * 8 / 6;
+        let inner = (offset * 8).div_ceil(6)..padded.len() * 8 / 6;
         for engine in [STANDARD_NO_PAD, URL_SAFE_NO_PAD] {
-            all.insert(engine.encode(&whole).as_bytes()[own.clone()].to_vec());
+            all.insert(engine.encode(&padded).as_bytes()[inner.clone()].to_vec());
         }
     }
     all
@@ -53,13 +53,13 @@ fn spellings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
 
 /// Of the secret number of each workload's key the half that no line of a PEM file ends in. It is in the file, which shows that
 /// [`holds`] finds it.
-fn keys(dir: &Path) -> [Vec<u8>; 3] {
+fn key_fragments(dir: &Path) -> [Vec<u8>; 3] {
     ["x", "service-a", "b"].map(|workload| {
         let file = fs::read(dir.join(format!("svids/{workload}.t.key"))).expect("a key");
         let key = PrivatePkcs8KeyDer::from_pem_slice(&file).expect("a key");
-        let half = key.secret_pkcs8_der()[52..68].to_vec();
-        assert!(holds(&file, &half), "the control");
-        half
+        let fragment = key.secret_pkcs8_der()[52..68].to_vec();
+        assert!(contains_secret(&file, &fragment), "the control");
+        fragment
     })
 }
 
@@ -70,38 +70,38 @@ fn core_limit(node: &Node) -> Vec<String> {
 }
 
 /// A name, and what is there.
-type Text = (String, Vec<u8>);
+type NamedContents = (String, Vec<u8>);
 
 /// Reads a file in the supervisor's `/proc` directory.
-fn proc_file(node: &Node, name: &str) -> Text {
+fn proc_file(node: &Node, name: &str) -> NamedContents {
     let text = fs::read(format!("/proc/{}/{name}", node.pid)).unwrap_or_default();
     assert!(!text.is_empty(), "failed to read /proc/{}/{name}", node.pid);
     (name.to_owned(), text)
 }
 
 /// All files of a node, logs and the last good bundles among them, but not those that its operator keeps secrets in.
-fn written(dir: &Path) -> Vec<Text> {
+fn read_output_files(dir: &Path) -> Vec<NamedContents> {
     let read = |path: PathBuf| (path.display().to_string(), fs::read(&path).expect("readable"));
-    let texts: Vec<_> = files(dir).into_iter().map(read).collect();
-    for (name, word) in
+    let texts: Vec<_> = list_files(dir).into_iter().map(read).collect();
+    for (name, needle) in
         [("/stderr", "TRACE"), ("/audit.jsonl", "bearer.test"), ("/opa.jsonl", "bearer.test"), ("/store/", "")]
     {
-        let says = |(path, text): &Text| path.contains(name) && memmem::find(text, word.as_bytes()).is_some();
-        assert!(texts.iter().any(says), "{name} says {word}");
+        let is_match = |(path, text): &NamedContents| path.contains(name) && memmem::find(text, needle.as_bytes()).is_some();
+        assert!(texts.iter().any(is_match), "{name} says {needle}");
     }
     texts
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("readable").map(|entry| entry.expect("readable").path());
-    let (folders, others): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
-    let is_searched = |folder: &&PathBuf| !folder.ends_with("svids") && !folder.ends_with("secrets");
-    let below = folders.iter().filter(is_searched).flat_map(|folder| files(folder));
-    others.into_iter().filter(|path| path.is_file()).chain(below).collect()
+fn list_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("readable").map(|entry| entry.expect("readable").path());
+    let (dirs, others): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
+    let is_searched = |dir: &&PathBuf| !dir.ends_with("svids") && !dir.ends_with("secrets");
+    let nested = dirs.iter().filter(is_searched).flat_map(|dir| list_files(dir));
+    others.into_iter().filter(|path| path.is_file()).chain(nested).collect()
 }
 
 #[test]
-fn nothing_that_is_written_has_a_key_or_a_credential_and_there_is_no_core_file() {
+fn output_contains_no_secret() {
     assert_no_secret_leaks("cmdline");
 }
 
@@ -113,52 +113,52 @@ fn environment_contains_no_secret() {
 
 /// Uses and rotates secrets, then searches for them in every written file and in `/proc/PID/<proc_name>`.
 fn assert_no_secret_leaks(proc_name: &str) {
-    let both = |dir: &Path, ca: &nova_supervisor::identity::DevCa| {
+    let prepare = |dir: &Path, ca: &nova_supervisor::identity::DevCa| {
         (plan().prepare)(dir, ca);
-        svids::put_all(dir, ca);
+        svids::write_all(dir, ca);
     };
-    let identity = svids::IDENTITY.to_owned();
-    let node = Node::with(Plan { log: "trace", audit: "opa_file = \"opa.jsonl\"", identity, prepare: both, ..plan() });
+    let identity = svids::IDENTITY_CONFIG.to_owned();
+    let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", identity, prepare: prepare, ..plan() });
     let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
-    let goes_out = |value: &str| {
-        until("the credential goes out", || {
-            let answer = ask(&node, &get("bearer.test", "/v1/x", ""));
-            answer.status == 200 && holds(upstream.seen().concat().as_bytes(), value.as_bytes())
+    let wait_for_injection = |value: &str| {
+        wait_until("the credential goes out", || {
+            let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+            response.status == 200 && contains_secret(upstream.received().concat().as_bytes(), value.as_bytes())
         });
     };
-    let mut secrets = keys(dir).to_vec();
+    let mut secrets = key_fragments(dir).to_vec();
     // Out with x's key, in with service-a's.
-    assert_eq!(ask(&node, ORDER).status, 200);
-    goes_out(BEARER);
+    assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
+    wait_for_injection(BEARER);
 
-    let (x, renewed) = (svids::of(&node.ca, "x"), svids::of(&node.ca, "service-a"));
-    svids::put(dir, "x", &x);
-    svids::put(dir, "service-a", &renewed);
-    put(dir, "bearer", ROTATED);
-    secrets.extend(keys(dir));
-    until("the new SVID is in force", || {
-        node.call(Some(&x), HTTPS).is_ok_and(|tls| tls.server_certificate() == renewed.chain[0])
+    let (x, renewed) = (svids::issue_for(&node.ca, "x"), svids::issue_for(&node.ca, "service-a"));
+    svids::write_pair(dir, "x", &x);
+    svids::write_pair(dir, "service-a", &renewed);
+    write_secret(dir, "bearer", ROTATED);
+    secrets.extend(key_fragments(dir));
+    wait_until("the new SVID is in force", || {
+        node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|tls| tls.server_certificate() == renewed.chain[0])
     });
-    assert_eq!(ask(&node, ORDER).status, 200);
-    goes_out(ROTATED);
+    assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
+    wait_for_injection(ROTATED);
 
-    svids::put_file(dir, "b.t.key", svids::of(&node.ca, "b").key_pem().as_bytes());
-    put(dir, "bearer", &format!("{UNUSABLE}\r\nX: 1"));
-    secrets.extend(keys(dir));
-    until("what cannot be used is reported", || {
+    svids::write_file(dir, "b.t.key", svids::issue_for(&node.ca, "b").key_pem().as_bytes());
+    write_secret(dir, "bearer", &format!("{UNUSABLE}\r\nX: 1"));
+    secrets.extend(key_fragments(dir));
+    wait_until("what cannot be used is reported", || {
         let warnings = node.warnings();
         warnings.contains("key and certificate do not match") && warnings.contains("credential bearer: ")
     });
 
     assert_eq!(core_limit(&node), ["0", "0", "bytes"]);
-    let process = proc_file(&node, proc_name);
+    let proc_contents = proc_file(&node, proc_name);
     node.terminate();
     assert_eq!(node.wait_exit(), Some(0));
-    let values = ALL.map(|(_, value, _)| value).into_iter().filter(|value| !value.is_empty());
+    let values = CREDENTIALS.map(|(_, value, _)| value).into_iter().filter(|value| !value.is_empty());
     secrets.extend(values.chain([AWS, SESSION, ROTATED, UNUSABLE]).map(|value| value.as_bytes().to_vec()));
-    for (name, text) in written(dir).into_iter().chain([process]) {
+    for (name, text) in read_output_files(dir).into_iter().chain([proc_contents]) {
         for secret in &secrets {
-            assert!(!holds(&text, secret), "{} is in {name}", secret.escape_ascii());
+            assert!(!contains_secret(&text, secret), "{} is in {name}", secret.escape_ascii());
         }
     }
 }

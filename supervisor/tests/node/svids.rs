@@ -6,27 +6,27 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nova_testkit::agent::Agent;
-use nova_testkit::{A, B, HTTPS, Node, Plan, X, issue, until};
+use nova_testkit::agent::FakeSpireAgent;
+use nova_testkit::{POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, POD_X, issue_cert, wait_until};
 use serde_json::json;
 
-use crate::secrecy::holds;
+use crate::secrecy::contains_secret;
 
-const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
+const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 /// Where the private number is in a P-256 key in PKCS#8 form.
-pub(crate) const NUMBER: Range<usize> = 36..68;
-const WORKLOADS: [(&str, &str); 3] = [("x", X), ("service-a", A), ("b", B)];
+pub(crate) const PRIVATE_SCALAR: Range<usize> = 36..68;
+const WORKLOADS: [(&str, &str); 3] = [("x", POD_X), ("service-a", POD_A), ("b", POD_B)];
 
-pub(crate) fn id(workload: &str) -> String {
+pub(crate) fn spiffe_id(workload: &str) -> String {
     format!("spiffe://nova.test/t/t/w/{workload}")
 }
 
 /// An agent with an SVID for each workload, the folder of its socket, and lines of `[identity]` for it.
-pub(crate) fn agent() -> (Agent, tempfile::TempDir, String) {
+pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
     let dir = tempfile::tempdir().expect("a folder");
-    let agent = Agent::start(&dir.path().join("agent.sock"), "nova.test");
+    let agent = FakeSpireAgent::start(&dir.path().join("agent.sock"), "nova.test");
     for (workload, pod) in WORKLOADS {
-        agent.give(&format!("nova:pod_uid:{pod}"), &[(&id(workload), &agent.issue(&id(workload)))]);
+        agent.set_svids(&format!("nova:pod_uid:{pod}"), &[(&spiffe_id(workload), &agent.issue(&spiffe_id(workload)))]);
     }
     let (socket, uid) = (agent.socket.display(), rustix::process::getuid().as_raw());
     let identity =
@@ -35,72 +35,72 @@ pub(crate) fn agent() -> (Agent, tempfile::TempDir, String) {
 }
 
 /// As an operator reads it.
-fn command(node: &Node, name: &str) -> String {
-    let mut command = Command::new(nova_testkit::supervisor());
+fn run_command(node: &Node, name: &str) -> String {
+    let mut command = Command::new(nova_testkit::supervisor_binary());
     let output = command.arg(name).arg("--socket").arg(node.dir.path().join("admin.sock")).output().expect("it runs");
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
 #[test]
-fn an_operator_sees_where_svids_come_from_and_how_long_they_last() {
-    let (agent, _dir, identity) = agent();
-    let node = Node::with(Plan { identity: format!("{identity}max_ttl = \"10m\"\n"), ..Plan::default() });
-    let left = node.endpoint("b").expect("there")["svid_seconds_left"].as_u64().expect("a number");
-    assert!((3000..=3600).contains(&left), "{left}");
-    let ready = node.ask(&json!({"op": "ready"})).expect("answered");
+fn reports_svid_source_and_ttl() {
+    let (agent, _dir, identity) = start_agent();
+    let node = Node::start_with(NodeOptions { identity: format!("{identity}max_ttl = \"10m\"\n"), ..NodeOptions::default() });
+    let ttl = node.endpoint("b").expect("there")["svid_seconds_left"].as_u64().expect("a number");
+    assert!((3000..=3600).contains(&ttl), "{ttl}");
+    let ready = node.admin(&json!({"op": "ready"})).expect("answered");
     assert_eq!((&ready["ready"], &ready["identity"]["source"]), (&json!(true), &json!("spire")), "{ready}");
     assert!(node.warnings().contains("longer than max_ttl (10m)"), "{ready}");
-    let metrics = command(&node, "metrics");
+    let metrics = run_command(&node, "metrics");
     assert!(metrics.contains("nova_svid_seconds_left{workload=\"b\",pod=\"pod-b\"} 3"), "{metrics}");
     assert!(metrics.contains("nova_trust_roots_age_seconds "), "{metrics}");
-    assert!(command(&node, "ready").contains("identity: spire, trust domain nova.test"));
-    assert!(command(&node, "endpoints").contains(" min "));
+    assert!(run_command(&node, "ready").contains("identity: spire, trust domain nova.test"));
+    assert!(run_command(&node, "endpoints").contains(" min "));
 
     // What waits says for what.
-    agent.give("nova:pod_uid:pod-b", &[]);
-    until("b waits", || node.endpoint("b").is_some_and(|row| row["reason"] == "waiting_for_svid"));
+    agent.set_svids("nova:pod_uid:pod-b", &[]);
+    wait_until("b waits", || node.endpoint("b").is_some_and(|row| row["reason"] == "waiting_for_svid"));
     let row = node.endpoint("b").expect("there");
     let message = row["message"].as_str().expect("a text");
     assert!(message.contains("nova:pod_uid:pod-b") && row["svid_seconds_left"].is_null(), "{row}");
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "its neighbour does not");
     agent.stop();
-    until("the loss is told", || node.warnings().contains("start SPIRE's agent"));
+    wait_until("the loss is told", || node.warnings().contains("start SPIRE's agent"));
 }
 
 #[test]
-fn with_all_logs_on_no_key_from_the_agent_is_in_any() {
-    let (agent, _dir, identity) = agent();
-    let renewed = agent.issue(&id("b"));
-    let node = Node::with(Plan { identity, log: "trace", ..Plan::default() });
-    agent.give("nova:pod_uid:pod-b", &[(&id("b"), &renewed)]);
+fn never_logs_keys_from_agent() {
+    let (agent, _dir, identity) = start_agent();
+    let renewed = agent.issue(&spiffe_id("b"));
+    let node = Node::start_with(NodeOptions { identity, log: "trace", ..NodeOptions::default() });
+    agent.set_svids("nova:pod_uid:pod-b", &[(&spiffe_id("b"), &renewed)]);
     // A key that is not the certificate's is refused, and quoted nowhere.
-    let mut wrong = nova_testkit::agent::message(&id("x"), &agent.issue(&id("x")));
-    let other = agent.issue(&id("x"));
-    wrong.x509_svid_key = other.key_der().to_vec();
-    agent.say("nova:pod_uid:pod-x", nova_testkit::agent::Said::Svids(vec![wrong], vec![]));
-    until("it is refused", || node.log().contains("do not match"));
-    let caller = issue(&agent.ca, &id("x"), "x.nova");
-    let is_renewed = |tls: nova_testkit::Tls| tls.server_certificate() == renewed.chain[0];
-    let call = || nova_testkit::Tls::connect(&node.ip(99), &format!("{}:{HTTPS}", node.ip(31)), Some(&caller));
-    until("the new SVID is in force", || call().is_ok_and(is_renewed));
+    let mut mismatched = nova_testkit::agent::svid_message(&spiffe_id("x"), &agent.issue(&spiffe_id("x")));
+    let other = agent.issue(&spiffe_id("x"));
+    mismatched.x509_svid_key = other.key_der().to_vec();
+    agent.set_response("nova:pod_uid:pod-x", nova_testkit::agent::SvidResponse::Svids(vec![mismatched], vec![]));
+    wait_until("it is refused", || node.log().contains("do not match"));
+    let client_svid = issue_cert(&agent.ca, &spiffe_id("x"), "x.nova");
+    let is_renewed = |tls: nova_testkit::TlsClient| tls.server_certificate() == renewed.chain[0];
+    let call = || nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&client_svid));
+    wait_until("the new SVID is in force", || call().is_ok_and(is_renewed));
     let log = fs::read(node.dir.path().join("stderr")).expect("a log");
-    assert!(holds(&log, b"TRACE"));
+    assert!(contains_secret(&log, b"TRACE"));
     for key in [&renewed, &other] {
-        assert!(!holds(&log, &key.key_der()[NUMBER]));
+        assert!(!contains_secret(&log, &key.key_der()[PRIVATE_SCALAR]));
     }
 }
 
 /// The library that shows a program another clock.
-fn other_clock() -> PathBuf {
-    let folders = fs::read_dir("/usr/lib").expect("readable").map(|entry| entry.expect("readable").path());
-    let library = folders.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|library| library.is_file());
+fn find_libfaketime() -> PathBuf {
+    let dirs = fs::read_dir("/usr/lib").expect("readable").map(|entry| entry.expect("readable").path());
+    let library = dirs.map(|dir| dir.join("faketime/libfaketime.so.1")).find(|library| library.is_file());
     library.expect("libfaketime.so.1 is not under /usr/lib: run `cargo xtask test --ci`")
 }
 
 #[test]
 #[ignore = "interop: needs faketime"]
-fn a_clock_that_jumps_is_told_and_closes_no_connection() {
-    let library = other_clock();
+fn logs_clock_jump_and_keeps_connections() {
+    let library = find_libfaketime();
     let library: &'static str = Box::leak(library.display().to_string().into_boxed_str());
     let env = vec![
         ("LD_PRELOAD", library),
@@ -109,24 +109,24 @@ fn a_clock_that_jumps_is_told_and_closes_no_connection() {
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
     let prepare = |dir: &std::path::Path, _: &_| fs::write(dir.join("clock"), "+0").expect("written");
-    let node = Node::with(Plan { env, prepare, ..Plan::default() });
+    let node = Node::start_with(NodeOptions { env, prepare, ..NodeOptions::default() });
     let x = node.svid("x");
-    let mut before: Vec<_> = (0..10).map(|_| node.call(Some(&x), HTTPS).expect("connected")).collect();
-    before.iter_mut().for_each(|tls| assert_eq!(tls.ask(ORDER).status, 200));
+    let mut established: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected")).collect();
+    established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 
     // Two hours later every certificate here has ended.
-    node.put("clock", b"+2h");
-    let jumped = |to: &str| node.log().lines().any(|line| line.contains("the clock has jumped") && line.contains(to));
-    until("it is told", || jumped("forward"));
-    let late = node.call(Some(&x), HTTPS).and_then(|mut tls| {
-        tls.write_all(ORDER.as_bytes())?;
-        tls.answer()
+    node.write_file("clock", b"+2h");
+    let jumped = |direction: &str| node.log().lines().any(|line| line.contains("the clock has jumped") && line.contains(direction));
+    wait_until("it is told", || jumped("forward"));
+    let after_jump = node.connect_mtls(Some(&x), HTTPS_PORT).and_then(|mut tls| {
+        tls.write_all(ORDER_REQUEST.as_bytes())?;
+        tls.read_response()
     });
-    assert!(late.is_err(), "nobody new is let in by a certificate that has ended");
-    before.iter_mut().for_each(|tls| assert_eq!(tls.ask(ORDER).status, 200));
+    assert!(after_jump.is_err(), "nobody new is let in by a certificate that has ended");
+    established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 
-    node.put("clock", b"+0");
-    until("it is told again", || jumped("back"));
-    until("callers come in again", || node.call(Some(&x), HTTPS).is_ok_and(|mut tls| tls.ask(ORDER).status == 200));
-    before.iter_mut().for_each(|tls| assert_eq!(tls.ask(ORDER).status, 200));
+    node.write_file("clock", b"+0");
+    wait_until("it is told again", || jumped("back"));
+    wait_until("callers come in again", || node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|mut tls| tls.round_trip(ORDER_REQUEST).status == 200));
+    established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 }

@@ -8,39 +8,39 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, Issued};
-use nova_testkit::{A, HTTPS, Node, Plan, Tls, dial, is, issue, until};
+use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, TlsClient, dial, has_fields, issue_cert, wait_until};
 use rustls::HandshakeKind;
 use serde_json::json;
 
-const EDGE: u16 = 9443;
-const OWN: u16 = 9444;
-const BYTES: u16 = 9445;
-const OLD: u16 = 9446;
-const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
+const EDGE_PORT: u16 = 9443;
+const SVID_PORT: u16 = 9444;
+const TCP_PORT: u16 = 9445;
+const MTLS12_PORT: u16 = 9446;
+const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 const RULES: &str = "
   - {id: outside-to-edge, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}
   - {id: outside-to-own, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: own}, http: {methods: [GET], paths: ['/v1/**']}}
   - {id: outside-to-bytes, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: bytes}}
   - {id: x-to-old, tenant: t, from: {workload: x}, to: {workload: service-a, port: old}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
-const CERTIFICATE: &str = "[[certificates]]\nname = \"edge\"\nchain = \"edge/tls.crt\"\nkey = \"edge/tls.key\"\n";
+const CERTIFICATE_CONFIG: &str = "[[certificates]]\nname = \"edge\"\nchain = \"edge/tls.crt\"\nkey = \"edge/tls.key\"\n";
 
-fn plan() -> Plan {
-    let plan = Plan::default()
+fn plan() -> NodeOptions {
+    let plan = NodeOptions::default()
         .with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http, certificate: edge}")
         .with_port(
             "{name: own, port: 9444, target_port: 18080, mode: tls, protocol: http, tls12: true, strip_token: true}",
         )
         .with_port("{name: bytes, port: 9445, target_port: 18080, mode: tls, protocol: tcp}")
         .with_port("{name: old, port: 9446, target_port: 18080, mode: mtls, protocol: http, tls12: true}");
-    Plan {
+    NodeOptions {
         rules: format!("{}{RULES}", plan.rules),
-        sections: CERTIFICATE.to_owned(),
+        sections: CERTIFICATE_CONFIG.to_owned(),
         prepare: |dir, ca| {
             // As Kubernetes mounts a secret: the files are links through one link that is swapped.
             fs::create_dir(dir.join("edge")).expect("made");
-            write_pair(&dir.join("edge/v1"), &edge(ca), 0o400);
+            write_pair(&dir.join("edge/v1"), &issue_edge_certificate(ca), 0o400);
             symlink("v1", dir.join("edge/..data")).expect("linked");
             for name in ["tls.crt", "tls.key"] {
                 symlink(Path::new("..data").join(name), dir.join("edge").join(name)).expect("linked");
@@ -51,197 +51,197 @@ fn plan() -> Plan {
 }
 
 /// The dev CA stands for an internal one.
-fn edge(ca: &DevCa) -> Issued {
-    issue(ca, "spiffe://dev.invalid/edge", "edge.test")
+fn issue_edge_certificate(ca: &DevCa) -> IssuedCertificate {
+    issue_cert(ca, "spiffe://dev.invalid/edge", "edge.test")
 }
 
-fn write_pair(dir: &Path, pair: &Issued, mode: u32) {
+fn write_pair(dir: &Path, pair: &IssuedCertificate, mode: u32) {
     fs::create_dir_all(dir).expect("made");
     fs::write(dir.join("tls.crt"), pair.chain_pem()).expect("written");
     write_key(&dir.join("tls.key"), pair, mode);
 }
 
-fn write_key(path: &Path, pair: &Issued, mode: u32) {
+fn write_key(path: &Path, pair: &IssuedCertificate, mode: u32) {
     let _ = fs::remove_file(path);
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path).expect("made");
     file.write_all(pair.key_pem().as_bytes()).expect("written");
 }
 
 /// Swaps the mounted secret in one step.
-fn swap(node: &Node, version: &str) {
+fn swap_mount(node: &Node, version: &str) {
     let dir = node.dir.path().join("edge");
     symlink(version, dir.join("..tmp")).expect("linked");
     fs::rename(dir.join("..tmp"), dir.join("..data")).expect("swapped");
 }
 
-fn presented(node: &Node) -> Vec<u8> {
-    node.call(None, EDGE).expect("a handshake").server_certificate().to_vec()
+fn presented_certificate(node: &Node) -> Vec<u8> {
+    node.connect_mtls(None, EDGE_PORT).expect("a handshake").server_certificate().to_vec()
 }
 
 #[test]
-fn a_caller_from_elsewhere_is_refused_on_a_tls_port_before_anything_is_parsed() {
-    let node = Node::with(plan());
-    let to = format!("{}:{EDGE}", node.ip(21));
+fn denies_unlisted_source_before_parsing() {
+    let node = Node::start_with(plan());
+    let address = format!("{}:{EDGE_PORT}", node.ip(21));
     // A certificate of a workload that may call other ports counts for nothing here.
-    for who in [None, Some(node.svid("x"))] {
-        let mut tls = Tls::connect(&node.ip(50), &to, who.as_ref()).expect("the handshake is for everybody");
+    for svid in [None, Some(node.svid("x"))] {
+        let mut tls = TlsClient::connect(&node.ip(50), &address, svid.as_ref()).expect("the handshake is for everybody");
         let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
-        assert!(tls.answer().is_err());
+        assert!(tls.read_response().is_err());
     }
-    let refused = node.audited(2, |line| is(line, &[("direction", "ingress"), ("verdict", "deny")]));
-    assert!(refused.iter().all(|line| is(line, &[("kind", "connection"), ("reason", "no_grant")])), "{refused:#?}");
-    assert!(refused.iter().all(|line| line["peer"].is_null() && line["input"]["peer"].is_null()), "{refused:#?}");
-    assert!(node.guest(A).app.seen().is_empty());
+    let denials = node.wait_for_records(2, |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    assert!(denials.iter().all(|record| has_fields(record, &[("kind", "connection"), ("reason", "no_grant")])), "{denials:#?}");
+    assert!(denials.iter().all(|record| record["peer"].is_null() && record["input"]["peer"].is_null()), "{denials:#?}");
+    assert!(node.guest(POD_A).app.requests().is_empty());
 }
 
 #[test]
-fn a_caller_on_a_tls_port_is_known_by_its_address_alone() {
-    let node = Node::with(plan());
+fn identifies_client_by_address_only() {
+    let node = Node::start_with(plan());
     let x = node.svid("x");
-    let mut tls = node.call(Some(&x), EDGE).expect("connected");
-    let spoofed = ORDER.replace("\r\n\r\n", "\r\nX-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/x\r\n\r\n");
-    assert_eq!(tls.ask(spoofed).status, 200);
-    assert_eq!(tls.ask(ORDER.replace("GET", "POST")).status, 403);
+    let mut tls = node.connect_mtls(Some(&x), EDGE_PORT).expect("connected");
+    let spoofed = ORDER_REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/x\r\n\r\n");
+    assert_eq!(tls.round_trip(spoofed).status, 200);
+    assert_eq!(tls.round_trip(ORDER_REQUEST.replace("GET", "POST")).status, 403);
     assert_eq!(tls.conn().alpn_protocol(), None, "none was offered");
     drop(tls);
-    let seen = node.guest(A).app.seen();
-    assert_eq!(seen.len(), 1);
-    assert!(!seen[0].to_ascii_lowercase().contains("x-forwarded-client-cert"), "{}", seen[0]);
-    assert!(seen[0].to_ascii_lowercase().contains(&format!("x-forwarded-for: {}", node.ip(99))), "{}", seen[0]);
-    let allowed = node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "allow")]));
-    assert!(is(&allowed, &[("rule", "outside-to-edge")]) && allowed["peer"].is_null(), "{allowed}");
+    let received = node.guest(POD_A).app.requests();
+    assert_eq!(received.len(), 1);
+    assert!(!received[0].to_ascii_lowercase().contains("x-forwarded-client-cert"), "{}", received[0]);
+    assert!(received[0].to_ascii_lowercase().contains(&format!("x-forwarded-for: {}", node.ip(99))), "{}", received[0]);
+    let allowed = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
+    assert!(has_fields(&allowed, &[("rule", "outside-to-edge")]) && allowed["peer"].is_null(), "{allowed}");
 
-    let mut bytes = node.call(None, BYTES).expect("connected");
-    assert_eq!(bytes.ask(ORDER).status, 200);
+    let mut opaque = node.connect_mtls(None, TCP_PORT).expect("connected");
+    assert_eq!(opaque.round_trip(ORDER_REQUEST).status, 200);
 }
 
 #[test]
-fn the_app_sees_the_bearer_token_unless_its_port_strips_it() {
-    let node = Node::with(plan());
-    let with_token = ORDER.replace("\r\n\r\n", "\r\nAuthorization: Bearer of-the-caller\r\nX-Fine: fine\r\n\r\n");
-    assert_eq!(node.call(None, OWN).expect("connected").ask(&with_token).status, 200);
-    assert_eq!(node.call(None, EDGE).expect("connected").ask(&with_token).status, 200);
-    let seen = node.guest(A).app.seen();
-    assert!(!seen[0].contains("of-the-caller") && seen[0].contains("fine"), "{}", seen[0]);
-    assert!(seen[1].contains("of-the-caller"), "{}", seen[1]);
+fn strips_bearer_token_when_configured() {
+    let node = Node::start_with(plan());
+    let with_token = ORDER_REQUEST.replace("\r\n\r\n", "\r\nAuthorization: Bearer of-the-caller\r\nX-Fine: fine\r\n\r\n");
+    assert_eq!(node.connect_mtls(None, SVID_PORT).expect("connected").round_trip(&with_token).status, 200);
+    assert_eq!(node.connect_mtls(None, EDGE_PORT).expect("connected").round_trip(&with_token).status, 200);
+    let received = node.guest(POD_A).app.requests();
+    assert!(!received[0].contains("of-the-caller") && received[0].contains("fine"), "{}", received[0]);
+    assert!(received[1].contains("of-the-caller"), "{}", received[1]);
 }
 
 #[test]
-fn a_tls_port_presents_the_certificate_that_it_names_or_else_the_workloads_svid() {
-    let node = Node::with(plan());
-    let named = rustls_pem(&fs::read(node.dir.path().join("edge/tls.crt")).expect("there"));
-    assert_eq!(presented(&node), named);
-    let own = node.call(None, OWN).expect("connected").server_certificate();
-    let mutual = node.call(Some(&node.svid("x")), HTTPS).expect("connected").server_certificate();
-    assert_eq!(own, mutual, "the SVID");
-    assert_ne!(own.to_vec(), named);
+fn presents_named_certificate_or_svid() {
+    let node = Node::start_with(plan());
+    let named = pem_to_der(&fs::read(node.dir.path().join("edge/tls.crt")).expect("there"));
+    assert_eq!(presented_certificate(&node), named);
+    let tls_certificate = node.connect_mtls(None, SVID_PORT).expect("connected").server_certificate();
+    let mtls_certificate = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected").server_certificate();
+    assert_eq!(tls_certificate, mtls_certificate, "the SVID");
+    assert_ne!(tls_certificate.to_vec(), named);
 }
 
 #[test]
-fn half_a_pair_an_exposed_key_and_a_strangers_key_leave_the_old_pair_in_force() {
-    let node = Node::with(plan());
-    let (first, dir) = (presented(&node), node.dir.path().join("edge"));
-    let new = edge(&node.ca);
+fn keeps_old_pair_when_new_one_is_invalid() {
+    let node = Node::start_with(plan());
+    let (original, dir) = (presented_certificate(&node), node.dir.path().join("edge"));
+    let new = issue_edge_certificate(&node.ca);
     // The certificate is there, its key is not yet.
     fs::create_dir(dir.join("v2")).expect("made");
     fs::write(dir.join("v2/tls.crt"), new.chain_pem()).expect("written");
-    swap(&node, "v2");
-    until("the missing key is noticed", || node.warnings().contains("tls.key"));
-    assert_eq!(presented(&node), first);
+    swap_mount(&node, "v2");
+    wait_until("the missing key is noticed", || node.warnings().contains("tls.key"));
+    assert_eq!(presented_certificate(&node), original);
     // A key that others may read, though the right one.
     write_key(&dir.join("v2/tls.key"), &new, 0o644);
-    until("the exposed key is noticed", || node.warnings().contains("0644"));
-    assert_eq!(presented(&node), first);
+    wait_until("the exposed key is noticed", || node.warnings().contains("0644"));
+    assert_eq!(presented_certificate(&node), original);
     // Somebody else's key.
-    write_key(&dir.join("v2/tls.key"), &edge(&node.ca), 0o400);
-    until("the wrong key is noticed", || node.warnings().contains("do not match"));
-    assert_eq!(presented(&node), first);
+    write_key(&dir.join("v2/tls.key"), &issue_edge_certificate(&node.ca), 0o400);
+    wait_until("the wrong key is noticed", || node.warnings().contains("do not match"));
+    assert_eq!(presented_certificate(&node), original);
     write_key(&dir.join("v2/tls.key"), &new, 0o600);
-    until("the new pair is in force", || presented(&node) == new.chain[0].to_vec());
-    until("nothing is said of it any more", || !node.warnings().contains("certificate edge"));
+    wait_until("the new pair is in force", || presented_certificate(&node) == new.chain[0].to_vec());
+    wait_until("nothing is said of it any more", || !node.warnings().contains("certificate edge"));
 }
 
 #[test]
-fn a_certificate_that_comes_before_its_time_is_taken_when_that_has_come() {
-    let node = Node::with(plan());
-    let first = presented(&node);
+fn activates_certificate_at_not_before() {
+    let node = Node::start_with(plan());
+    let original = presented_certificate(&node);
     let start = SystemTime::now() + Duration::from_secs(4);
     let id = SpiffeId::new("spiffe://dev.invalid/edge").expect("an id");
-    let early = node.ca.issue_between(&id, "edge.test", start, start + Duration::from_secs(3600)).expect("issued");
-    write_pair(&node.dir.path().join("edge/v2"), &early, 0o400);
-    swap(&node, "v2");
-    until("it is in force", || presented(&node) != first);
-    assert_eq!(presented(&node), early.chain[0].to_vec());
+    let not_yet_valid = node.ca.issue_between(&id, "edge.test", start, start + Duration::from_secs(3600)).expect("issued");
+    write_pair(&node.dir.path().join("edge/v2"), &not_yet_valid, 0o400);
+    swap_mount(&node, "v2");
+    wait_until("it is in force", || presented_certificate(&node) != original);
+    assert_eq!(presented_certificate(&node), not_yet_valid.chain[0].to_vec());
     // Certificates tell time in seconds.
     assert!(SystemTime::now() + Duration::from_secs(1) >= start);
 }
 
 #[test]
-fn a_swapped_mount_takes_effect_without_a_restart_and_leaves_connections_alone() {
-    let node = Node::with(plan());
-    let mut before = node.call(None, EDGE).expect("connected");
-    assert_eq!(before.ask(ORDER).status, 200);
-    let new = edge(&node.ca);
+fn reloads_swapped_secret_mount() {
+    let node = Node::start_with(plan());
+    let mut established = node.connect_mtls(None, EDGE_PORT).expect("connected");
+    assert_eq!(established.round_trip(ORDER_REQUEST).status, 200);
+    let new = issue_edge_certificate(&node.ca);
     write_pair(&node.dir.path().join("edge/v2"), &new, 0o400);
-    swap(&node, "v2");
-    until("the new pair is in force", || presented(&node) == new.chain[0].to_vec());
-    assert_eq!(before.ask(ORDER).status, 200, "an open connection keeps what it began with");
+    swap_mount(&node, "v2");
+    wait_until("the new pair is in force", || presented_certificate(&node) == new.chain[0].to_vec());
+    assert_eq!(established.round_trip(ORDER_REQUEST).status, 200, "an open connection keeps what it began with");
 }
 
 #[test]
-fn a_port_that_names_a_certificate_that_does_not_exist_is_not_opened() {
-    let node = Node::with(plan());
+fn fails_to_bind_with_unknown_certificate() {
+    let node = Node::start_with(plan());
     node.edit_endpoint("service-a", json!({"ports": {"edge": {"certificate": "gone"}}}));
-    until("the mistake is told", || node.endpoint("service-a").is_some_and(|row| row.to_string().contains("gone")));
+    wait_until("the mistake is told", || node.endpoint("service-a").is_some_and(|row| row.to_string().contains("gone")));
     let row = node.endpoint("service-a").expect("a row");
     assert_eq!(row["reason"], "bind_failed", "{row}");
 }
 
 #[test]
-fn each_port_speaks_the_versions_and_suites_that_it_says_and_no_other() {
-    let node = Node::with(plan());
-    let ask = |port: u16, versions: &[u16], suites: &[u16]| offer(&node, port, versions, suites);
-    let protocol_version = Answer::Alert(70);
-    let handshake_failure = Answer::Alert(40);
-    for port in [EDGE, HTTPS, BYTES] {
-        assert_eq!(ask(port, &[0x0303], &[0xc02b, 0xc02c, 0xcca9]), protocol_version, "1.2 on {port}");
-        assert_eq!(ask(port, &[0x0302, 0x0301], &[0xc02b, 0xc00a]), protocol_version, "1.1 on {port}");
+fn limits_versions_and_cipher_suites() {
+    let node = Node::start_with(plan());
+    let negotiate = |port: u16, versions: &[u16], suites: &[u16]| send_client_hello(&node, port, versions, suites);
+    let protocol_version = HelloOutcome::Alert(70);
+    let handshake_failure = HelloOutcome::Alert(40);
+    for port in [EDGE_PORT, HTTPS_PORT, TCP_PORT] {
+        assert_eq!(negotiate(port, &[0x0303], &[0xc02b, 0xc02c, 0xcca9]), protocol_version, "1.2 on {port}");
+        assert_eq!(negotiate(port, &[0x0302, 0x0301], &[0xc02b, 0xc00a]), protocol_version, "1.1 on {port}");
     }
-    for port in [OWN, OLD] {
-        assert_eq!(ask(port, &[0x0302], &[0xc00a, 0xc009]), protocol_version, "1.1 on {port}");
-        assert_eq!(ask(port, &[0x0301], &[0xc00a, 0xc009]), protocol_version, "1.0 on {port}");
+    for port in [SVID_PORT, MTLS12_PORT] {
+        assert_eq!(negotiate(port, &[0x0302], &[0xc00a, 0xc009]), protocol_version, "1.1 on {port}");
+        assert_eq!(negotiate(port, &[0x0301], &[0xc00a, 0xc009]), protocol_version, "1.0 on {port}");
         // CBC, static RSA, DHE, 3DES, RC4, NULL, anonymous, export, CCM.
         for suite in
             [0xc009, 0xc00a, 0xc023, 0xc024, 0x009c, 0x002f, 0x009e, 0x000a, 0x0005, 0xc006, 0xc018, 0x0003, 0xc0ac]
         {
-            assert_eq!(ask(port, &[0x0303], &[suite]), handshake_failure, "{suite:04x} on {port}");
+            assert_eq!(negotiate(port, &[0x0303], &[suite]), handshake_failure, "{suite:04x} on {port}");
         }
         for suite in [0xc02b, 0xc02c, 0xcca9] {
-            assert_eq!(ask(port, &[0x0303], &[suite]), Answer::Hello { version: 0x0303, suite }, "on {port}");
+            assert_eq!(negotiate(port, &[0x0303], &[suite]), HelloOutcome::ServerHello { version: 0x0303, suite }, "on {port}");
         }
-        let best = ask(port, &[0x0304, 0x0303], &[0xc02b, 0x1301]);
-        assert_eq!(best, Answer::Hello { version: 0x0304, suite: 0x1301 }, "1.3 where both speak it");
+        let preferred = negotiate(port, &[0x0304, 0x0303], &[0xc02b, 0x1301]);
+        assert_eq!(preferred, HelloOutcome::ServerHello { version: 0x0304, suite: 0x1301 }, "1.3 where both speak it");
     }
-    for port in [EDGE, OWN, HTTPS, BYTES] {
-        assert_eq!(ask(port, &[0x0304], &[0x1304, 0x1305]), handshake_failure, "CCM on {port}");
+    for port in [EDGE_PORT, SVID_PORT, HTTPS_PORT, TCP_PORT] {
+        assert_eq!(negotiate(port, &[0x0304], &[0x1304, 0x1305]), handshake_failure, "CCM on {port}");
         for suite in [0x1301, 0x1302, 0x1303] {
-            assert_eq!(ask(port, &[0x0304], &[suite]), Answer::Hello { version: 0x0304, suite }, "on {port}");
+            assert_eq!(negotiate(port, &[0x0304], &[suite]), HelloOutcome::ServerHello { version: 0x0304, suite }, "on {port}");
         }
     }
 }
 
 #[test]
-fn no_port_resumes_a_session_in_any_version() {
-    let node = Node::with(plan());
+fn never_resumes_sessions() {
+    let node = Node::start_with(plan());
     for (port, version) in
-        [(EDGE, &rustls::version::TLS13), (OWN, &rustls::version::TLS12), (OWN, &rustls::version::TLS13)]
+        [(EDGE_PORT, &rustls::version::TLS13), (SVID_PORT, &rustls::version::TLS12), (SVID_PORT, &rustls::version::TLS13)]
     {
         // One configuration for both calls: it keeps whatever lets it resume.
-        let config = nova_testkit::config_of(None, &[version]);
+        let config = nova_testkit::client_config_with_versions(None, &[version]);
         for _ in 0..2 {
             let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
-            let mut tls = Tls::over(tcp, Arc::clone(&config), "service-a.t.nova").expect("a handshake");
-            assert_eq!(tls.ask(ORDER).status, 200);
+            let mut tls = TlsClient::handshake(tcp, Arc::clone(&config), "service-a.t.nova").expect("a handshake");
+            assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200);
             assert_eq!(tls.conn().handshake_kind(), Some(HandshakeKind::Full), "{port} {version:?}");
             assert_eq!(tls.conn().tls13_tickets_received(), 0, "{port} {version:?}");
         }
@@ -249,18 +249,18 @@ fn no_port_resumes_a_session_in_any_version() {
 }
 
 #[test]
-fn http_ports_agree_on_http_and_byte_ports_on_what_the_client_speaks() {
-    let node = Node::with(plan());
+fn negotiates_alpn_by_port_protocol() {
+    let node = Node::start_with(plan());
     let alpn = |port: u16, offered: &[&str]| {
-        let mut config = rustls::ClientConfig::clone(&nova_testkit::config(None));
+        let mut config = rustls::ClientConfig::clone(&nova_testkit::client_config(None));
         config.alpn_protocols = offered.iter().map(|name| name.as_bytes().to_vec()).collect();
         let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
-        let tls = Tls::over(tcp, Arc::new(config), "service-a.t.nova").ok()?;
+        let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").ok()?;
         tls.conn().alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned())
     };
-    assert_eq!(alpn(EDGE, &["http/1.1"]).as_deref(), Some("http/1.1"));
-    assert_eq!(alpn(EDGE, &["smtp", "ftp"]), None);
-    for (offered, agreed) in [
+    assert_eq!(alpn(EDGE_PORT, &["http/1.1"]).as_deref(), Some("http/1.1"));
+    assert_eq!(alpn(EDGE_PORT, &["smtp", "ftp"]), None);
+    for (offered, expected) in [
         (&["postgresql"][..], "postgresql"),
         (&["mqtt"], "mqtt"),
         (&["h2"], "h2"),
@@ -270,68 +270,68 @@ fn http_ports_agree_on_http_and_byte_ports_on_what_the_client_speaks() {
         // It would do without an agreement, and then speaks HTTP/1.1.
         (&["h2", "http/1.1"], "http/1.1"),
     ] {
-        assert_eq!(alpn(BYTES, offered).as_deref(), Some(agreed), "{offered:?}");
+        assert_eq!(alpn(TCP_PORT, offered).as_deref(), Some(expected), "{offered:?}");
     }
-    assert_eq!(alpn(BYTES, &[]), None);
+    assert_eq!(alpn(TCP_PORT, &[]), None);
 }
 
 #[test]
-fn a_client_without_a_certificate_is_refused_on_an_mtls_port_in_either_version() {
-    let node = Node::with(plan());
+fn requires_client_cert_on_tls12_and_tls13() {
+    let node = Node::start_with(plan());
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
-        let over = |who: Option<&Issued>| {
-            let tcp = dial(&node.ip(99), &format!("{}:{OLD}", node.ip(21))).expect("connected");
-            Tls::over(tcp, nova_testkit::config_of(who, &[version]), "service-a.t.nova")
+        let connect = |svid: Option<&IssuedCertificate>| {
+            let tcp = dial(&node.ip(99), &format!("{}:{MTLS12_PORT}", node.ip(21))).expect("connected");
+            TlsClient::handshake(tcp, nova_testkit::client_config_with_versions(svid, &[version]), "service-a.t.nova")
         };
-        let refused = over(None).and_then(|mut tls| {
-            let _ = tls.write_all(ORDER.as_bytes());
-            tls.answer()
+        let result = connect(None).and_then(|mut tls| {
+            let _ = tls.write_all(ORDER_REQUEST.as_bytes());
+            tls.read_response()
         });
-        assert!(refused.is_err(), "{version:?}: {refused:?}");
-        let stranger = issue(&DevCa::generate().expect("a CA"), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
-        let refused = over(Some(&stranger)).and_then(|mut tls| {
-            let _ = tls.write_all(ORDER.as_bytes());
-            tls.answer()
+        assert!(result.is_err(), "{version:?}: {result:?}");
+        let untrusted = issue_cert(&DevCa::generate().expect("a CA"), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
+        let result = connect(Some(&untrusted)).and_then(|mut tls| {
+            let _ = tls.write_all(ORDER_REQUEST.as_bytes());
+            tls.read_response()
         });
-        assert!(refused.is_err(), "{version:?}: {refused:?}");
-        assert_eq!(over(Some(&node.svid("x"))).expect("a handshake").ask(ORDER).status, 200, "{version:?}");
+        assert!(result.is_err(), "{version:?}: {result:?}");
+        assert_eq!(connect(Some(&node.svid("x"))).expect("a handshake").round_trip(ORDER_REQUEST).status, 200, "{version:?}");
     }
-    node.audited(2, |line| is(line, &[("verdict", "deny"), ("reason", "no_client_cert")]));
-    node.audited(2, |line| is(line, &[("verdict", "deny"), ("reason", "peer_untrusted")]));
-    assert_eq!(node.guest(A).app.seen().len(), 2);
+    node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "no_client_cert")]));
+    node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "peer_untrusted")]));
+    assert_eq!(node.guest(POD_A).app.requests().len(), 2);
 }
 
 /// What a server says to a ClientHello that was written by hand.
 #[derive(Debug, PartialEq, Eq)]
-enum Answer {
-    Hello { version: u16, suite: u16 },
+enum HelloOutcome {
+    ServerHello { version: u16, suite: u16 },
     Alert(u8),
-    Nothing,
+    Closed,
 }
 
-fn offer(node: &Node, port: u16, versions: &[u16], suites: &[u16]) -> Answer {
+fn send_client_hello(node: &Node, port: u16, versions: &[u16], suites: &[u16]) -> HelloOutcome {
     let mut tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).expect("connected");
     tcp.write_all(&client_hello(versions, suites)).expect("sent");
     let mut head = [0; 5];
     if tcp.read_exact(&mut head).is_err() {
-        return Answer::Nothing;
+        return HelloOutcome::Closed;
     }
     let mut record = vec![0; usize::from(u16::from_be_bytes([head[3], head[4]]))];
     tcp.read_exact(&mut record).expect("a whole record");
     match head[0] {
-        21 => Answer::Alert(record[1]),
-        22 => server_hello(&record),
+        21 => HelloOutcome::Alert(record[1]),
+        22 => parse_server_hello(&record),
         other => panic!("record of type {other}"),
     }
 }
 
 fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
     let list = |items: &[u16]| items.iter().flat_map(|item| item.to_be_bytes()).collect::<Vec<u8>>();
-    let extension = |kind: u16, body: Vec<u8>| [list(&[kind]), wide(body)].concat();
+    let extension = |kind: u16, body: Vec<u8>| [list(&[kind]), u16_prefixed(body)].concat();
     let mut extensions = vec![
-        extension(10, wide(list(&[0x001d, 0x0017]))),
+        extension(10, u16_prefixed(list(&[0x001d, 0x0017]))),
         extension(11, vec![1, 0]),
-        extension(13, wide(list(&[0x0403, 0x0503, 0x0804, 0x0807]))),
+        extension(13, u16_prefixed(list(&[0x0403, 0x0503, 0x0804, 0x0807]))),
         extension(35, Vec::new()),
         extension(0xff01, vec![0]),
         extension(45, vec![1, 1]),
@@ -342,31 +342,31 @@ fn client_hello(versions: &[u16], suites: &[u16]) -> Vec<u8> {
         // The base point of X25519 is a public key like any other.
         let mut point = vec![0; 32];
         point[0] = 9;
-        extensions.push(extension(51, wide([list(&[0x001d]), wide(point)].concat())));
+        extensions.push(extension(51, u16_prefixed([list(&[0x001d]), u16_prefixed(point)].concat())));
     }
     let legacy = versions.iter().copied().max().expect("a version").min(0x0303);
     let body =
-        [list(&[legacy]), vec![0x42; 32], vec![0], wide(list(suites)), vec![1, 0], wide(extensions.concat())].concat();
+        [list(&[legacy]), vec![0x42; 32], vec![0], u16_prefixed(list(suites)), vec![1, 0], u16_prefixed(extensions.concat())].concat();
     let length = u32::try_from(body.len()).expect("short").to_be_bytes();
     let handshake = [vec![1], length[1..].to_vec(), body].concat();
-    [vec![22, 3, 1], wide(handshake)].concat()
+    [vec![22, 3, 1], u16_prefixed(handshake)].concat()
 }
 
 /// With its length in two bytes in front.
-fn wide(body: Vec<u8>) -> Vec<u8> {
+fn u16_prefixed(body: Vec<u8>) -> Vec<u8> {
     let length = u16::try_from(body.len()).expect("short").to_be_bytes();
     [length.to_vec(), body].concat()
 }
 
-fn server_hello(record: &[u8]) -> Answer {
+fn parse_server_hello(record: &[u8]) -> HelloOutcome {
     assert_eq!(record[0], 2, "ServerHello");
     let body = &record[4..];
     let legacy = u16::from_be_bytes([body[0], body[1]]);
-    let session = usize::from(body[34]);
-    let at = 35 + session;
-    let suite = u16::from_be_bytes([body[at], body[at + 1]]);
+    let session_id_len = usize::from(body[34]);
+    let offset = 35 + session_id_len;
+    let suite = u16::from_be_bytes([body[offset], body[offset + 1]]);
     let end = u32::from_be_bytes([0, record[1], record[2], record[3]]) as usize;
-    let mut rest = body.get(at + 5..end).unwrap_or_default();
+    let mut rest = body.get(offset + 5..end).unwrap_or_default();
     let mut version = legacy;
     while let [k1, k2, l1, l2, tail @ ..] = rest {
         let (kind, length) = (u16::from_be_bytes([*k1, *k2]), usize::from(u16::from_be_bytes([*l1, *l2])));
@@ -377,12 +377,12 @@ fn server_hello(record: &[u8]) -> Answer {
         rest = &tail[length..];
     }
     if version == 0x0303 {
-        assert_eq!(session, 0, "a session id to come back with");
+        assert_eq!(session_id_len, 0, "a session id to come back with");
     }
-    Answer::Hello { version, suite }
+    HelloOutcome::ServerHello { version, suite }
 }
 
-fn rustls_pem(text: &[u8]) -> Vec<u8> {
+fn pem_to_der(text: &[u8]) -> Vec<u8> {
     use rustls::pki_types::pem::PemObject;
     rustls::pki_types::CertificateDer::from_pem_slice(text).expect("a certificate").to_vec()
 }

@@ -5,13 +5,13 @@ use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_supervisor::identity::Issued;
+use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
-    A, App, HTTPS, Link, Node, Plan, RULES, Tls, is, polite, read_answer, read_head, read_request, rows, until,
+    POD_A, AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, RULES, TlsClient, has_fields, serve_ok, read_response, read_head, read_request, rows, wait_until,
 };
 use serde_json::{Value, json};
 
-const SOCKETS: &str = "
+const WEBSOCKET_RULE: &str = "
   - id: x-to-a-sockets
     tenant: t
     from: {workload: x}
@@ -19,16 +19,16 @@ const SOCKETS: &str = "
     http: {methods: [GET], paths: ['/ws/**']}
     upgrade: [websocket]
 ";
-const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
-const SWITCH: &str = "HTTP/1.1 101 Switching Protocols\r\nServer: app\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+const ORDER_REQUEST: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
+const SWITCHING_PROTOCOLS: &str = "HTTP/1.1 101 Switching Protocols\r\nServer: app\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
 fn start() -> Node {
-    with(Plan::default())
+    start_with(NodeOptions::default())
 }
 
-fn with(plan: Plan) -> Node {
-    Node::with(Plan { rules: format!("{}{SOCKETS}", plan.rules), ..plan })
+fn start_with(plan: NodeOptions) -> Node {
+    Node::start_with(NodeOptions { rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan })
 }
 
 fn handshake_for(path: &str, upgrade: &str) -> String {
@@ -43,15 +43,15 @@ fn handshake() -> String {
 }
 
 /// An app that switches and gives back what it gets, until its caller ends; other requests it answers as usual.
-fn echo(mut link: Link, app: &App) {
+fn echo(mut link: GuestStream, app: &AppLog) {
     let Ok(head) = read_request(&mut link) else { return };
-    app.saw(&head);
+    app.record(&head);
     if !head.to_ascii_lowercase().contains("upgrade: websocket") {
         let line = head.lines().next().unwrap_or_default();
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{line}", line.len()));
-        return polite(link, app);
+        return serve_ok(link, app);
     }
-    link.send(SWITCH);
+    link.send(SWITCHING_PROTOCOLS);
     let mut buffer = [0; 4096];
     while let Ok(read @ 1..) = link.read(&mut buffer) {
         if link.write_all(&buffer[..read]).is_err() {
@@ -62,155 +62,155 @@ fn echo(mut link: Link, app: &App) {
 }
 
 /// A connection of `who` that is a WebSocket to [`echo`] and has carried something.
-fn opened(node: &Node, who: &Issued) -> Tls {
-    let mut tls = node.call(Some(who), HTTPS).expect("connected");
-    let answer = tls.ask(handshake());
-    assert_eq!(answer.status, 101, "{answer:?}");
-    carries(&mut tls);
+fn open_websocket(node: &Node, svid: &IssuedCertificate) -> TlsClient {
+    let mut tls = node.connect_mtls(Some(svid), HTTPS_PORT).expect("connected");
+    let response = tls.round_trip(handshake());
+    assert_eq!(response.status, 101, "{response:?}");
+    assert_echoes(&mut tls);
     tls
 }
 
-fn carries(tls: &mut Tls) {
+fn assert_echoes(tls: &mut TlsClient) {
     tls.send("ping");
-    let mut got = [0; 4];
-    tls.read_exact(&mut got).expect("the echo");
-    assert_eq!(&got, b"ping");
+    let mut echoed = [0; 4];
+    tls.read_exact(&mut echoed).expect("the echo");
+    assert_eq!(&echoed, b"ping");
 }
 
-fn is_cut(tls: &mut Tls) -> bool {
+fn is_closed(tls: &mut TlsClient) -> bool {
     !matches!(tls.read(&mut [0; 16]), Ok(1..))
 }
 
-fn request_line(node: &Node, id: &str) -> Value {
-    node.audited_once(|line| line["decision_id"] == id)
+fn audit_record(node: &Node, id: &str) -> Value {
+    node.wait_for_record(|record| record["decision_id"] == id)
 }
 
 #[test]
-fn a_websocket_that_no_rule_grants_is_refused_and_nothing_is_dialled() {
+fn denies_websocket_without_grant() {
     let node = start();
-    node.guest(A).serve(echo);
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    node.guest(POD_A).serve(echo);
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     for upgrade in ["websocket", "WebSocket"] {
-        let answer = tls.ask(handshake_for("/v1/orders/1", upgrade));
-        assert_eq!(answer.status, 403, "{answer:?}");
-        assert!(answer.header("upgrade").is_none(), "{answer:?}");
-        let line = request_line(&node, &answer.decision_id());
-        assert!(is(&line, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]), "{line}");
-        assert_eq!(line["input"]["upgrade"], "websocket", "{line}");
+        let response = tls.round_trip(handshake_for("/v1/orders/1", upgrade));
+        assert_eq!(response.status, 403, "{response:?}");
+        assert!(response.header("upgrade").is_none(), "{response:?}");
+        let record = audit_record(&node, &response.decision_id());
+        assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]), "{record}");
+        assert_eq!(record["input"]["upgrade"], "websocket", "{record}");
     }
-    assert!(node.guest(A).app.seen().is_empty());
+    assert!(node.guest(POD_A).app.requests().is_empty());
     // What follows a refused handshake is the next request, decided on its own.
-    let denied = ORDER.replace("GET", "DELETE");
-    tls.send(format!("{}{denied}{ORDER}", handshake_for("/v1/orders/1", "websocket")));
+    let denied = ORDER_REQUEST.replace("GET", "DELETE");
+    tls.send(format!("{}{denied}{ORDER_REQUEST}", handshake_for("/v1/orders/1", "websocket")));
     for status in [403, 403, 200] {
-        assert_eq!(tls.answer().expect("an answer").status, status);
+        assert_eq!(tls.read_response().expect("an answer").status, status);
     }
-    assert_eq!(node.guest(A).app.seen().len(), 1);
-    assert!(node.audit().iter().all(|line| line["kind"] != "open"));
+    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
+    assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
 #[test]
-fn what_asks_for_anything_but_one_websocket_is_an_ordinary_request() {
+fn strips_non_websocket_upgrades() {
     let node = start();
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
     for upgrade in ["h2c", "TLS/1.0", "evil", "websocket, h2c", "h2c\r\nUpgrade: websocket"] {
         for path in ["/ws/room", "/v1/orders/1"] {
-            let answer = tls.ask(handshake_for(path, upgrade));
-            assert_eq!(answer.status, 200, "{upgrade}: {answer:?}");
+            let response = tls.round_trip(handshake_for(path, upgrade));
+            assert_eq!(response.status, 200, "{upgrade}: {response:?}");
         }
     }
-    let unnamed = handshake().replace("keep-alive, Upgrade, X-Hop", "keep-alive");
-    assert_eq!(tls.ask(unnamed).status, 200);
+    let without_connection_option = handshake().replace("keep-alive, Upgrade, X-Hop", "keep-alive");
+    assert_eq!(tls.round_trip(without_connection_option).status, 200);
     let post = handshake_for("/v1/orders/1", "websocket").replace("GET", "POST");
-    assert_eq!(tls.ask(post.replace("\r\n\r\n", "\r\nContent-Length: 0\r\n\r\n")).status, 200);
-    let seen = node.guest(A).app.seen().join("").to_ascii_lowercase();
-    assert!(!seen.contains("upgrade") && !seen.contains("\r\nconnection:"), "{seen}");
+    assert_eq!(tls.round_trip(post.replace("\r\n\r\n", "\r\nContent-Length: 0\r\n\r\n")).status, 200);
+    let received = node.guest(POD_A).app.requests().join("").to_ascii_lowercase();
+    assert!(!received.contains("upgrade") && !received.contains("\r\nconnection:"), "{received}");
 }
 
 #[test]
-fn a_101_that_was_not_asked_for_or_names_something_else_becomes_502() {
+fn returns_502_for_invalid_101() {
     let node = start();
-    let other = |fields: &str| format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\nEVIL");
-    let bad = [
-        (ORDER.to_owned(), SWITCH.to_owned()),
-        (handshake_for("/ws/room", "evil"), other("Connection: Upgrade\r\nUpgrade: evil\r\n")),
-        (handshake(), other("Connection: Upgrade\r\nUpgrade: evil\r\n")),
-        (handshake(), other("Connection: Upgrade\r\nUpgrade: websocket, evil\r\n")),
-        (handshake(), other("Connection: Upgrade\r\nUpgrade: websocket\r\nUpgrade: evil\r\n")),
-        (handshake(), other("Upgrade: websocket\r\n")),
-        (handshake(), other("")),
+    let switch_with = |fields: &str| format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\nEVIL");
+    let cases = [
+        (ORDER_REQUEST.to_owned(), SWITCHING_PROTOCOLS.to_owned()),
+        (handshake_for("/ws/room", "evil"), switch_with("Connection: Upgrade\r\nUpgrade: evil\r\n")),
+        (handshake(), switch_with("Connection: Upgrade\r\nUpgrade: evil\r\n")),
+        (handshake(), switch_with("Connection: Upgrade\r\nUpgrade: websocket, evil\r\n")),
+        (handshake(), switch_with("Connection: Upgrade\r\nUpgrade: websocket\r\nUpgrade: evil\r\n")),
+        (handshake(), switch_with("Upgrade: websocket\r\n")),
+        (handshake(), switch_with("")),
     ];
-    for (request, switch) in bad {
+    for (request, switch) in cases {
         let bytes = switch.clone();
-        node.guest(A).serve(move |mut link, app| {
+        node.guest(POD_A).serve(move |mut link, app| {
             if let Ok(request) = read_request(&mut link) {
-                app.saw(&request);
+                app.record(&request);
                 link.send(&bytes);
-                let _ = link.rest();
+                let _ = link.read_remaining();
             }
         });
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        let answer = tls.ask(request);
-        assert_eq!(answer.status, 502, "{switch}: {answer:?}");
-        assert!(!answer.text().contains("EVIL") && answer.header("upgrade").is_none(), "{answer:?}");
-        let line = request_line(&node, &answer.decision_id());
-        assert!(is(&line, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]), "{line}");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        let response = tls.round_trip(request);
+        assert_eq!(response.status, 502, "{switch}: {response:?}");
+        assert!(!response.text().contains("EVIL") && response.header("upgrade").is_none(), "{response:?}");
+        let record = audit_record(&node, &response.decision_id());
+        assert!(has_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]), "{record}");
         // Nothing of it is left: the next request finds an app that is itself again.
-        node.guest(A).serve(polite);
-        assert_eq!(tls.ask(ORDER).status, 200, "after {switch}");
+        node.guest(POD_A).serve(serve_ok);
+        assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200, "after {switch}");
     }
-    assert!(node.audit().iter().all(|line| line["kind"] != "open"));
+    assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
 #[test]
-fn an_app_that_declines_gives_an_ordinary_answer_and_its_connection_serves_the_next_request() {
+fn reuses_connection_after_declined_upgrade() {
     let node = start();
-    node.guest(A).serve(polite);
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    tls.send(format!("{}{ORDER}", handshake()));
+    node.guest(POD_A).serve(serve_ok);
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    tls.send(format!("{}{ORDER_REQUEST}", handshake()));
     for line in ["GET /ws/room HTTP/1.1", "GET /v1/orders/1 HTTP/1.1"] {
-        let answer = tls.answer().expect("an answer");
-        assert!(answer.status == 200 && answer.text() == line, "{answer:?}");
+        let response = tls.read_response().expect("an answer");
+        assert!(response.status == 200 && response.text() == line, "{response:?}");
     }
-    assert_eq!(node.guest(A).app.connections.load(std::sync::atomic::Ordering::Relaxed), 1);
-    let lines = node.audited(2, |line| is(line, &[("kind", "request"), ("direction", "ingress"), ("close", "done")]));
-    assert_eq!(lines[0]["status"], 200, "{lines:?}");
+    assert_eq!(node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::Relaxed), 1);
+    let records = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("close", "done")]));
+    assert_eq!(records[0]["status"], 200, "{records:?}");
     // The end comes in good order although a request on the connection named an upgrade.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
-    assert_eq!(read_answer(&mut tls).expect("an answer").status, 200);
+    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
     assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
 }
 
 #[test]
-fn handshake_and_first_frame_in_one_segment_pass_in_both_directions() {
+fn forwards_frame_sent_with_handshake() {
     for half_close in [true, false] {
-        let node = with(Plan { half_close, ..Plan::default() });
-        node.guest(A).serve(|mut link, app| {
+        let node = start_with(NodeOptions { half_close, ..NodeOptions::default() });
+        node.guest(POD_A).serve(|mut link, app| {
             let Ok(head) = read_head(&mut link) else { return };
-            app.saw(&head);
-            link.send(format!("{SWITCH}first of the app"));
+            app.record(&head);
+            link.send(format!("{SWITCHING_PROTOCOLS}first of the app"));
             let mut first = [0; 19];
             if link.read_exact(&mut first).is_ok() {
-                app.saw(&String::from_utf8_lossy(&first));
+                app.record(&String::from_utf8_lossy(&first));
             }
-            let _ = link.rest();
+            let _ = link.read_remaining();
         });
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
         tls.send(format!("{}first of the caller", handshake()));
-        let answer = read_answer(&mut tls).expect("an answer");
-        assert_eq!(answer.status, 101, "{answer:?}");
-        let field = |name: &str| answer.header(name).unwrap_or_default();
-        assert!(field("connection").eq_ignore_ascii_case("upgrade") && field("upgrade") == "websocket", "{answer:?}");
-        assert_eq!(field("sec-websocket-accept"), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "{answer:?}");
+        let response = read_response(&mut tls).expect("an answer");
+        assert_eq!(response.status, 101, "{response:?}");
+        let field = |name: &str| response.header(name).unwrap_or_default();
+        assert!(field("connection").eq_ignore_ascii_case("upgrade") && field("upgrade") == "websocket", "{response:?}");
+        assert_eq!(field("sec-websocket-accept"), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "{response:?}");
         let mut first = [0; 16];
         tls.read_exact(&mut first).expect("the app's frame");
         assert_eq!(&first, b"first of the app");
-        until("the app has the caller's frame", || node.guest(A).app.seen().len() == 2);
-        let seen = node.guest(A).app.seen();
-        assert_eq!(seen[1], "first of the caller");
-        let head = seen[0].to_ascii_lowercase();
-        for once in ["\r\nupgrade: websocket\r\n", "\r\nconnection: upgrade\r\n", "\r\nsec-websocket-version: 13\r\n"] {
-            assert_eq!(head.matches(once).count(), 1, "{once:?} in {head}");
+        wait_until("the app has the caller's frame", || node.guest(POD_A).app.requests().len() == 2);
+        let received = node.guest(POD_A).app.requests();
+        assert_eq!(received[1], "first of the caller");
+        let head = received[0].to_ascii_lowercase();
+        for header_line in ["\r\nupgrade: websocket\r\n", "\r\nconnection: upgrade\r\n", "\r\nsec-websocket-version: 13\r\n"] {
+            assert_eq!(head.matches(header_line).count(), 1, "{header_line:?} in {head}");
         }
         assert!(head.contains("sec-websocket-key") && head.contains("\r\nx-forwarded-client-cert: "), "{head}");
         assert!(!head.contains("keep-alive") && !head.contains("x-hop"), "{head}");
@@ -218,201 +218,201 @@ fn handshake_and_first_frame_in_one_segment_pass_in_both_directions() {
 }
 
 #[test]
-fn a_mebibyte_each_way_arrives_whole_and_the_log_has_one_open_and_one_close() {
+fn transfers_and_audits_large_payloads() {
     const SIZE: usize = 1 << 20;
-    let pattern = |seed: usize| (0..SIZE).map(|at| (at * 31 + at / 251 + seed) as u8).collect::<Vec<u8>>();
+    let pattern = |seed: usize| (0..SIZE).map(|index| (index * 31 + index / 251 + seed) as u8).collect::<Vec<u8>>();
     for half_close in [true, false] {
-        let node = with(Plan { half_close, ..Plan::default() });
-        node.guest(A).serve(move |mut link, app| {
+        let node = start_with(NodeOptions { half_close, ..NodeOptions::default() });
+        node.guest(POD_A).serve(move |mut link, app| {
             if read_head(&mut link).is_err() {
                 return;
             }
-            link.send(SWITCH);
-            let mut got = vec![0; SIZE];
-            let whole = link.read_exact(&mut got).is_ok() && got == pattern(1);
-            app.saw(if whole { "whole" } else { "broken" });
+            link.send(SWITCHING_PROTOCOLS);
+            let mut payload = vec![0; SIZE];
+            let intact = link.read_exact(&mut payload).is_ok() && payload == pattern(1);
+            app.record(if intact { "whole" } else { "broken" });
             link.send(pattern(2));
-            let _ = link.rest();
+            let _ = link.read_remaining();
             link.finish();
         });
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        assert_eq!(tls.ask(handshake()).status, 101);
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        assert_eq!(tls.round_trip(handshake()).status, 101);
         tls.send(pattern(1));
-        let mut got = vec![0; SIZE];
-        tls.read_exact(&mut got).expect("all of it");
-        assert!(got == pattern(2), "not what the app sent");
-        assert_eq!(node.guest(A).app.seen(), ["whole"]);
+        let mut payload = vec![0; SIZE];
+        tls.read_exact(&mut payload).expect("all of it");
+        assert!(payload == pattern(2), "not what the app sent");
+        assert_eq!(node.guest(POD_A).app.requests(), ["whole"]);
         // It is listed while it is open, and the log says so.
         assert_eq!(node.connections().len(), 1);
-        let open = node.audited_once(|line| line["kind"] == "open");
-        assert!(is(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]), "{open}");
+        let open = node.wait_for_record(|record| record["kind"] == "open");
+        assert!(has_fields(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]), "{open}");
         assert!(open["close"].is_null(), "nothing has ended: {open}");
         tls.close_notify();
         assert_eq!(tls.read(&mut [0; 16]).expect("a good end"), 0);
-        let close = node.audited_once(|line| line["kind"] == "close");
+        let close = node.wait_for_record(|record| record["kind"] == "close");
         assert_eq!(close["decision_id"], open["decision_id"]);
         assert!(close["bytes_in"] == SIZE && close["bytes_out"] == SIZE && close["status"] == 101, "{close}");
         assert!(
-            is(&close, &[("close", "done"), ("method", "GET")]) && close["duration_us"].as_u64() > Some(0),
+            has_fields(&close, &[("close", "done"), ("method", "GET")]) && close["duration_us"].as_u64() > Some(0),
             "{close}"
         );
-        node.audited_once(|line| is(line, &[("kind", "connection"), ("direction", "ingress"), ("close", "done")]));
-        assert!(node.audit().iter().all(|line| line["kind"] != "request"), "{:#?}", node.audit());
+        node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "done")]));
+        assert!(node.audit_records().iter().all(|record| record["kind"] != "request"), "{:#?}", node.audit_records());
     }
 }
 
 #[test]
-fn the_end_of_one_direction_ends_only_that_direction() {
+fn supports_half_close() {
     for half_close in [true, false] {
-        let node = with(Plan { half_close, ..Plan::default() });
-        let (go, wait) = channel::<()>();
-        let wait = Mutex::new(wait);
-        node.guest(A).serve(move |mut link, app| {
+        let node = start_with(NodeOptions { half_close, ..NodeOptions::default() });
+        let (release, release_rx) = channel::<()>();
+        let release_rx = Mutex::new(release_rx);
+        node.guest(POD_A).serve(move |mut link, app| {
             if read_head(&mut link).is_err() {
                 return;
             }
-            link.send(SWITCH);
-            app.saw(&String::from_utf8_lossy(&link.rest().unwrap_or_default()));
-            let _ = wait.lock().expect("no panic").recv();
+            link.send(SWITCHING_PROTOCOLS);
+            app.record(&String::from_utf8_lossy(&link.read_remaining().unwrap_or_default()));
+            let _ = release_rx.lock().expect("no panic").recv();
             link.send("after your end");
             link.finish();
         });
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        assert_eq!(tls.ask(handshake()).status, 101);
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        assert_eq!(tls.round_trip(handshake()).status, 101);
         tls.send("my last words");
         tls.close_notify();
-        until("the app sees the end", || node.guest(A).app.seen() == ["my last words"]);
-        go.send(()).expect("the app waits");
-        let mut rest = Vec::new();
-        tls.read_to_end(&mut rest).expect("a good end");
-        assert_eq!(rest, b"after your end");
-        let close = node.audited_once(|line| line["kind"] == "close");
-        assert!(is(&close, &[("close", "done")]) && close["bytes_in"] == 13 && close["bytes_out"] == 14, "{close}");
+        wait_until("the app sees the end", || node.guest(POD_A).app.requests() == ["my last words"]);
+        release.send(()).expect("the app waits");
+        let mut remaining = Vec::new();
+        tls.read_to_end(&mut remaining).expect("a good end");
+        assert_eq!(remaining, b"after your end");
+        let close = node.wait_for_record(|record| record["kind"] == "close");
+        assert!(has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 13 && close["bytes_out"] == 14, "{close}");
     }
 }
 
 #[test]
-fn a_connection_that_left_http_is_never_used_for_another_request() {
+fn never_pools_upgraded_connection() {
     let node = start();
-    node.guest(A).serve(echo);
+    node.guest(POD_A).serve(echo);
     let x = node.svid("x");
-    let mut first = opened(&node, &x);
-    let mut other = node.call(Some(&x), HTTPS).expect("connected");
-    let answer = other.ask(ORDER);
-    assert!(answer.status == 200 && answer.text() == "GET /v1/orders/1 HTTP/1.1", "{answer:?}");
-    carries(&mut first);
+    let mut websocket = open_websocket(&node, &x);
+    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    let response = other.round_trip(ORDER_REQUEST);
+    assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
+    assert_echoes(&mut websocket);
     // A request of HTTP on the upgraded connection is bytes like others.
-    first.send(ORDER);
-    let mut back = vec![0; ORDER.len()];
-    first.read_exact(&mut back).expect("the echo");
-    assert_eq!(back, ORDER.as_bytes());
-    first.close_notify();
-    assert!(is_cut(&mut first));
-    node.audited_once(|line| line["kind"] == "close");
-    let answer = other.ask(ORDER);
-    assert!(answer.status == 200 && answer.text() == "GET /v1/orders/1 HTTP/1.1", "{answer:?}");
-    assert_eq!(node.guest(A).app.seen().len(), 3);
+    websocket.send(ORDER_REQUEST);
+    let mut echoed = vec![0; ORDER_REQUEST.len()];
+    websocket.read_exact(&mut echoed).expect("the echo");
+    assert_eq!(echoed, ORDER_REQUEST.as_bytes());
+    websocket.close_notify();
+    assert!(is_closed(&mut websocket));
+    node.wait_for_record(|record| record["kind"] == "close");
+    let response = other.round_trip(ORDER_REQUEST);
+    assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
+    assert_eq!(node.guest(POD_A).app.requests().len(), 3);
 }
 
 #[test]
-fn a_bundle_that_no_longer_grants_it_cuts_the_websocket_and_no_other_does() {
+fn closes_websocket_when_grant_is_revoked() {
     let node = start();
-    node.guest(A).serve(echo);
+    node.guest(POD_A).serve(echo);
     let x = node.svid("x");
-    let mut tls = opened(&node, &x);
-    let mut other = node.call(Some(&x), HTTPS).expect("connected");
-    assert_eq!(other.ask(ORDER).status, 200);
-    node.publish(&format!("{RULES}{SOCKETS}"));
-    carries(&mut tls);
+    let mut tls = open_websocket(&node, &x);
+    let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).expect("connected");
+    assert_eq!(other.round_trip(ORDER_REQUEST).status, 200);
+    node.publish(&format!("{RULES}{WEBSOCKET_RULE}"));
+    assert_echoes(&mut tls);
     // The request itself stays allowed: only what follows it does not.
-    node.publish(&rows::edit_rule(&format!("{RULES}{SOCKETS}"), "x-to-a-sockets", json!({"upgrade": null})));
-    assert!(is_cut(&mut tls));
-    let close = node.audited_once(|line| line["kind"] == "close");
-    assert!(is(&close, &[("close", "policy_revoked")]) && close["bytes_in"] == 8 && close["bytes_out"] == 8, "{close}");
-    node.audited_once(|line| is(line, &[("kind", "connection"), ("close", "policy_revoked")]));
-    assert_eq!(other.ask(ORDER).status, 200, "the pair is still allowed");
-    assert_eq!(other.ask(handshake()).status, 403);
+    node.publish(&rows::edit_rule(&format!("{RULES}{WEBSOCKET_RULE}"), "x-to-a-sockets", json!({"upgrade": null})));
+    assert!(is_closed(&mut tls));
+    let close = node.wait_for_record(|record| record["kind"] == "close");
+    assert!(has_fields(&close, &[("close", "policy_revoked")]) && close["bytes_in"] == 8 && close["bytes_out"] == 8, "{close}");
+    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("close", "policy_revoked")]));
+    assert_eq!(other.round_trip(ORDER_REQUEST).status, 200, "the pair is still allowed");
+    assert_eq!(other.round_trip(handshake()).status, 403);
 }
 
 #[test]
-fn a_drain_leaves_a_websocket_its_time_and_then_cuts_it() {
+fn closes_websocket_after_drain_timeout() {
     let node = start();
-    node.guest(A).serve(echo);
-    let mut tls = opened(&node, &node.svid("x"));
+    node.guest(POD_A).serve(echo);
+    let mut tls = open_websocket(&node, &node.svid("x"));
     node.edit_endpoint("service-a", json!({"drain_timeout_ms": 6000}));
     node.drain("service-a");
-    until("it drains", || node.stage("service-a").as_deref() == Some("draining"));
-    carries(&mut tls);
-    assert!(is_cut(&mut tls));
-    let close = node.audited_once(|line| line["kind"] == "close");
-    assert!(is(&close, &[("close", "draining")]) && close["bytes_in"] == 8, "{close}");
-    until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
+    wait_until("it drains", || node.stage("service-a").as_deref() == Some("draining"));
+    assert_echoes(&mut tls);
+    assert!(is_closed(&mut tls));
+    let close = node.wait_for_record(|record| record["kind"] == "close");
+    assert!(has_fields(&close, &[("close", "draining")]) && close["bytes_in"] == 8, "{close}");
+    wait_until("it is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
 #[test]
-fn a_websocket_ends_with_its_callers_certificate() {
-    let node = with(Plan { identity: "peer_grace = \"1s\"\n".to_owned(), ..Plan::default() });
-    node.guest(A).serve(echo);
+fn closes_websocket_on_peer_expiry() {
+    let node = start_with(NodeOptions { identity: "peer_grace = \"1s\"\n".to_owned(), ..NodeOptions::default() });
+    node.guest(POD_A).serve(echo);
     let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("a SPIFFE ID");
-    let short = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).expect("issued");
-    let mut tls = opened(&node, &short);
-    assert!(is_cut(&mut tls));
-    let close = node.audited_once(|line| line["kind"] == "close");
-    assert!(is(&close, &[("close", "peer_expired")]), "{close}");
+    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).expect("issued");
+    let mut tls = open_websocket(&node, &short_lived);
+    assert!(is_closed(&mut tls));
+    let close = node.wait_for_record(|record| record["kind"] == "close");
+    assert!(has_fields(&close, &[("close", "peer_expired")]), "{close}");
 }
 
 #[test]
-fn a_certificate_that_ends_while_a_handshake_waits_for_the_app_opens_no_websocket() {
+fn skips_upgrade_if_peer_expires_meanwhile() {
     // The app answers within the grace, so the answer itself is still the caller's.
-    let node = with(Plan { identity: "peer_grace = \"20s\"\n".to_owned(), ..Plan::default() });
-    node.guest(A).serve(|mut link, app| {
+    let node = start_with(NodeOptions { identity: "peer_grace = \"20s\"\n".to_owned(), ..NodeOptions::default() });
+    node.guest(POD_A).serve(|mut link, app| {
         let Ok(head) = read_request(&mut link) else { return };
-        app.saw(&head);
+        app.record(&head);
         std::thread::sleep(Duration::from_secs(8));
-        link.send(SWITCH);
-        app.saw(&format!("then {:?}", link.rest().map(|bytes| bytes.len()).map_err(|error| error.kind())));
+        link.send(SWITCHING_PROTOCOLS);
+        app.record(&format!("then {:?}", link.read_remaining().map(|bytes| bytes.len()).map_err(|error| error.kind())));
     });
     let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("a SPIFFE ID");
-    let short = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).expect("issued");
-    let mut tls = node.call(Some(&short), HTTPS).expect("connected");
+    let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).expect("issued");
+    let mut tls = node.connect_mtls(Some(&short_lived), HTTPS_PORT).expect("connected");
     tls.send(format!("{}first frame", handshake()));
-    until("the app has the handshake", || node.guest(A).app.seen().len() == 1);
-    let mut all = Vec::new();
-    let _ = tls.read_to_end(&mut all);
-    until("the app's side ends", || node.guest(A).app.seen().len() == 2);
-    assert!(!node.guest(A).app.seen()[1].contains("Ok(1"), "{:?}", node.guest(A).app.seen());
-    let line = node.audited_once(|line| is(line, &[("path", "/ws/room")]));
-    assert!(is(&line, &[("kind", "request"), ("close", "peer_expired")]), "{line}");
-    assert!(node.audit().iter().all(|line| line["kind"] != "open"));
+    wait_until("the app has the handshake", || node.guest(POD_A).app.requests().len() == 1);
+    let mut received = Vec::new();
+    let _ = tls.read_to_end(&mut received);
+    wait_until("the app's side ends", || node.guest(POD_A).app.requests().len() == 2);
+    assert!(!node.guest(POD_A).app.requests()[1].contains("Ok(1"), "{:?}", node.guest(POD_A).app.requests());
+    let record = node.wait_for_record(|record| has_fields(record, &[("path", "/ws/room")]));
+    assert!(has_fields(&record, &[("kind", "request"), ("close", "peer_expired")]), "{record}");
+    assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
 #[test]
-fn a_websocket_keeps_to_the_endpoints_bytes_per_second_and_ends_when_nobody_speaks() {
+fn applies_bandwidth_limit_and_idle_timeout() {
     let limits = json!({"limits": {"stream_idle_timeout_ms": 5000, "bytes_per_second": 100_000}});
-    let node = with(Plan::default().edit_endpoint("service-a", limits));
-    node.guest(A).serve(|mut link, _| {
+    let node = start_with(NodeOptions::default().edit_endpoint("service-a", limits));
+    node.guest(POD_A).serve(|mut link, _| {
         if read_head(&mut link).is_ok() {
-            link.send(SWITCH);
+            link.send(SWITCHING_PROTOCOLS);
             link.send(vec![7; 250_000]);
-            let _ = link.rest();
+            let _ = link.read_remaining();
         }
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    let began = std::time::Instant::now();
-    assert_eq!(tls.ask(handshake()).status, 101);
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let started = std::time::Instant::now();
+    assert_eq!(tls.round_trip(handshake()).status, 101);
     tls.read_exact(&mut vec![0; 250_000]).expect("slowed, not cut");
     // 100,000 at once, and 150,000 in a second and a half.
-    assert!(began.elapsed() >= Duration::from_millis(1_400), "{:?}", began.elapsed());
-    assert!(is_cut(&mut tls), "silent for too long");
-    let close = node.audited_once(|line| line["kind"] == "close");
-    assert!(is(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
+    assert!(started.elapsed() >= Duration::from_millis(1_400), "{:?}", started.elapsed());
+    assert!(is_closed(&mut tls), "silent for too long");
+    let close = node.wait_for_record(|record| record["kind"] == "close");
+    assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
 }
 
 #[test]
-fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowly_it_is_read() {
+fn completes_slow_read_after_ignored_upgrade() {
     const LENGTH: usize = 6_000_000;
-    let node = Node::with(crate::http1::broken_answers::with_plain_port());
-    node.guest(A).serve(|mut link, _| {
+    let node = Node::start_with(crate::http1::broken_answers::with_plain_port());
+    node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n");
             // The caller decides how much of it comes.
@@ -424,22 +424,22 @@ fn a_long_answer_to_somebody_who_offered_another_protocol_is_whole_however_slowl
     tcp.write_all(request.as_bytes()).expect("sent");
     // Everything on the way is full by then.
     std::thread::sleep(Duration::from_secs(2));
-    let mut all = Vec::new();
-    tcp.read_to_end(&mut all).expect("a good end");
-    let head = all.windows(4).position(|four| four == b"\r\n\r\n").expect("a head") + 4;
-    assert_eq!(all.len() - head, LENGTH);
+    let mut received = Vec::new();
+    tcp.read_to_end(&mut received).expect("a good end");
+    let head_len = received.windows(4).position(|window| window == b"\r\n\r\n").expect("a head") + 4;
+    assert_eq!(received.len() - head_len, LENGTH);
 }
 
 #[test]
-fn websockets_that_cannot_go_keep_nobody_from_the_places_of_those_who_ask_for_nothing() {
-    nova_testkit::many_descriptors();
+fn evicts_idle_connections_past_websockets() {
+    nova_testkit::raise_fd_limit();
     // Who waits for a place asks for one ten times a second, for ten seconds.
-    let node = with(Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
-    node.guest(A).serve(echo);
+    let node = start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
+    node.guest(POD_A).serve(echo);
     let x = node.svid("x");
-    let _sockets: Vec<_> = (0..120).map(|_| opened(&node, &x)).collect();
-    let call = |from| Tls::connect(&node.ip(from), &format!("{}:{HTTPS}", node.ip(21)), Some(&x));
-    let _idle = [98; 5].map(|from| call(from).expect("connected"));
-    until("all places are taken", || node.open("service-a") == 125);
-    assert_eq!(call(97).expect("there is a place").ask(ORDER).status, 200);
+    let _sockets: Vec<_> = (0..120).map(|_| open_websocket(&node, &x)).collect();
+    let connect = |octet| TlsClient::connect(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x));
+    let _idle = [98; 5].map(|octet| connect(octet).expect("connected"));
+    wait_until("all places are taken", || node.open_connections("service-a") == 125);
+    assert_eq!(connect(97).expect("there is a place").round_trip(ORDER_REQUEST).status, 200);
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
-use nova_testkit::h2::{DATA, Event, H2, HEADERS, frame};
-use nova_testkit::secure::{Connection, Host, Leaf, TlsServer, dns, speaks, speaks_versions, uri};
-use nova_testkit::{HTTPS, Link, Node, PATIENCE, Plan, RULES, X, is, issue, read_answer, rows, until};
+use nova_testkit::h2::{DATA, Event, H2Conn, HEADERS, encode_frame};
+use nova_testkit::secure::{UpstreamConn, TlsUpstream, LeafCert, TlsServer, dns, server_tls_config, server_tls_config_with_versions, uri};
+use nova_testkit::{HTTPS_PORT, GuestStream, Node, TIMEOUT, NodeOptions, RULES, POD_X, has_fields, issue_cert, read_response, rows, wait_until};
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -17,264 +17,264 @@ use rcgen::{
 use rustls::ServerConfig;
 use serde_json::{Value, json};
 
-const API: &str = "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n";
-const A: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
+const API_REQUEST: &str = "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n";
+const SERVICE_A_REQUEST: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
 
-fn ask(link: &mut Link, request: &str) -> nova_testkit::Answer {
+fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
     link.send(request);
-    read_answer(link).expect("an answer")
+    read_response(link).expect("an answer")
 }
 
 /// The egress record of the request with this answer.
-fn record(node: &Node, answer: &nova_testkit::Answer) -> Value {
-    let id = answer.decision_id();
-    node.audited_once(|line| is(line, &[("direction", "egress"), ("kind", "request"), ("decision_id", &id)]))
+fn egress_record(node: &Node, response: &nova_testkit::HttpResponse) -> Value {
+    let id = response.decision_id();
+    node.wait_for_record(|record| has_fields(record, &[("direction", "egress"), ("kind", "request"), ("decision_id", &id)]))
 }
 
 /// Every server is refused with this reason and detail, and gets nothing.
-fn all_refused(node: &Node, address: &str, request: &str, servers: Vec<(&'static str, Arc<ServerConfig>)>) {
-    let host = Host::polite(address, Arc::clone(&servers[0].1));
-    for (count, (detail, config)) in servers.into_iter().enumerate() {
-        host.configure(config);
-        let answer = ask(&mut node.proxy(X), request);
-        assert_eq!(answer.status, 502, "{count} {detail}: {answer:?}");
-        assert!(!answer.text().contains(detail), "the app learns no details: {answer:?}");
-        let line = record(node, &answer);
-        assert!(is(&line, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", detail)]), "{line}");
-        assert_eq!(host.upstream.accepted(), count + 1, "{detail}");
+fn assert_all_rejected(node: &Node, address: &str, request: &str, servers: Vec<(&'static str, Arc<ServerConfig>)>) {
+    let host = TlsUpstream::start_ok(address, Arc::clone(&servers[0].1));
+    for (index, (detail, config)) in servers.into_iter().enumerate() {
+        host.set_config(config);
+        let response = send_request(&mut node.connect_proxy(POD_X), request);
+        assert_eq!(response.status, 502, "{index} {detail}: {response:?}");
+        assert!(!response.text().contains(detail), "the app learns no details: {response:?}");
+        let record = egress_record(node, &response);
+        assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", detail)]), "{record}");
+        assert_eq!(host.upstream.accepted(), index + 1, "{detail}");
     }
-    assert_eq!((host.log.all().len(), host.payload.load(Ordering::SeqCst)), (0, 0), "not a byte of a request");
+    assert_eq!((host.log.requests().len(), host.payload_bytes.load(Ordering::SeqCst)), (0, 0), "not a byte of a request");
 }
 
 #[test]
-fn a_host_is_believed_by_the_ca_that_its_rule_names_in_the_active_bundle() {
+fn verifies_host_with_ca_of_active_rule() {
     let node = Node::start();
-    let certificate = issue(&node.web, "spiffe://web/api", "api.test");
-    let host = Host::polite(&format!("{}:9443", node.ip(80)), speaks(&certificate, &["h2", "http/1.1"]));
-    let mut link = node.proxy(X);
-    assert_eq!(ask(&mut link, API).status, 200);
+    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
+    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2", "http/1.1"]));
+    let mut link = node.connect_proxy(POD_X);
+    assert_eq!(send_request(&mut link, API_REQUEST).status, 200);
     for change in [
         json!({"rules": {"x-to-api": {"to": {"ca": "partner-ca"}}}}),
         // The same name, another CA.
         json!({"external_cas": {"web-ca": {"pem_file": "partner-ca.pem"}}}),
     ] {
         node.publish(&rows::edit(RULES, change.clone()));
-        let answer = ask(&mut link, API);
-        assert_eq!(answer.status, 502, "{change}");
-        let line = record(&node, &answer);
-        assert!(is(&line, &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]), "{change}: {line}");
+        let response = send_request(&mut link, API_REQUEST);
+        assert_eq!(response.status, 502, "{change}");
+        let record = egress_record(&node, &response);
+        assert!(has_fields(&record, &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]), "{change}: {record}");
         node.publish(RULES);
-        assert_eq!(ask(&mut link, API).status, 200, "{change}");
+        assert_eq!(send_request(&mut link, API_REQUEST).status, 200, "{change}");
     }
-    assert_eq!(host.log.all().len(), 3);
+    assert_eq!(host.log.requests().len(), 3);
 }
 
 #[test]
-fn a_host_without_the_right_certificate_gets_nothing_and_the_record_says_why() {
+fn rejects_invalid_host_certificates() {
     let node = Node::start();
-    let stranger = DevCa::generate().expect("a CA");
+    let unknown_ca = DevCa::generate().expect("a CA");
     let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
     let id = SpiffeId::new("spiffe://web/api").expect("an id");
-    let expired = node.web.issue_between(&id, "api.test", now - 2 * hour, now - hour).expect("issued");
-    let future = node.web.issue_between(&id, "api.test", now + hour, now + 2 * hour).expect("issued");
+    let expired = node.web_ca.issue_between(&id, "api.test", now - 2 * hour, now - hour).expect("issued");
+    let future = node.web_ca.issue_between(&id, "api.test", now + hour, now + 2 * hour).expect("issued");
     let protocols = &["h2", "http/1.1"];
-    let named = |names: &'static [&'static str]| {
-        Leaf::of(&node.web, |params| params.subject_alt_names = dns(names)).speaks(protocols)
+    let with_dns_names = |names: &'static [&'static str]| {
+        LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(names)).server_config(protocols)
     };
     let servers = vec![
-        ("unknown_issuer", speaks(&issue(&stranger, "spiffe://web/api", "api.test"), protocols)),
-        ("unknown_issuer", Leaf::self_signed(|params| params.subject_alt_names = dns(&["api.test"])).speaks(protocols)),
+        ("unknown_issuer", server_tls_config(&issue_cert(&unknown_ca, "spiffe://web/api", "api.test"), protocols)),
+        ("unknown_issuer", LeafCert::self_signed(|params| params.subject_alt_names = dns(&["api.test"])).server_config(protocols)),
         // Of the own trust domain's CA, which vouches for workloads only.
-        ("unknown_issuer", speaks(&issue(&node.ca, "spiffe://dev.invalid/t/t/w/x", "api.test"), protocols)),
-        ("wrong_identity", named(&["other.test"])),
-        ("wrong_identity", named(&["api.test.evil.test", "xapi.test", "*.api.test"])),
-        ("wrong_identity", named(&[])),
-        ("peer_expired", speaks(&expired, protocols)),
-        ("peer_expired", speaks(&future, protocols)),
+        ("unknown_issuer", server_tls_config(&issue_cert(&node.ca, "spiffe://dev.invalid/t/t/w/x", "api.test"), protocols)),
+        ("wrong_identity", with_dns_names(&["other.test"])),
+        ("wrong_identity", with_dns_names(&["api.test.evil.test", "xapi.test", "*.api.test"])),
+        ("wrong_identity", with_dns_names(&[])),
+        ("peer_expired", server_tls_config(&expired, protocols)),
+        ("peer_expired", server_tls_config(&future, protocols)),
         (
             "extended_key_usage",
-            Leaf::of(&node.web, |params| {
+            LeafCert::issued_by(&node.web_ca, |params| {
                 params.subject_alt_names = dns(&["api.test"]);
                 params.extended_key_usages = vec![ClientAuth];
             })
-            .speaks(protocols),
+            .server_config(protocols),
         ),
     ];
-    all_refused(&node, &format!("{}:9443", node.ip(80)), API, servers);
+    assert_all_rejected(&node, &format!("{}:9443", node.ip(80)), API_REQUEST, servers);
 }
 
 /// Asks `api.test` all the time on one connection, so that nothing is given up because it is idle, until it is not answered with
 /// 200; says what it was answered with, and when it was asked for the last time with success.
-fn ask_until_refused(node: &Node) -> (nova_testkit::Answer, SystemTime) {
-    let mut link = node.proxy(X);
-    let mut served = None;
-    let deadline = SystemTime::now() + PATIENCE;
+fn request_until_failure(node: &Node) -> (nova_testkit::HttpResponse, SystemTime) {
+    let mut link = node.connect_proxy(POD_X);
+    let mut last_success = None;
+    let deadline = SystemTime::now() + TIMEOUT;
     loop {
         let now = SystemTime::now();
-        let answer = ask(&mut link, API);
-        if answer.status != 200 {
-            return (answer, served.expect("it was served at first"));
+        let response = send_request(&mut link, API_REQUEST);
+        if response.status != 200 {
+            return (response, last_success.expect("it was served at first"));
         }
         assert!(now < deadline, "it is served for ever");
-        served = Some(now);
+        last_success = Some(now);
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_connection_takes_no_request_once_the_certificate_that_it_began_with_has_ended() {
+fn retires_connection_on_certificate_expiry() {
     for protocols in [&["h2"], &["http/1.1"]] {
         let node = Node::start();
         let id = SpiffeId::new("spiffe://web/api").expect("an id");
         let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
-        let end = now + Duration::from_secs(8);
-        let ending = node.web.issue_between(&id, "api.test", now - hour, end).expect("issued");
-        let host = Host::polite(&format!("{}:9443", node.ip(80)), speaks(&ending, protocols));
-        let (refused, served) = ask_until_refused(&node);
+        let expiry = now + Duration::from_secs(8);
+        let expiring = node.web_ca.issue_between(&id, "api.test", now - hour, expiry).expect("issued");
+        let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&expiring, protocols));
+        let (failure, last_success) = request_until_failure(&node);
         // Certificates end on a whole second.
         assert!(
-            served < end + Duration::from_secs(1),
+            last_success < expiry + Duration::from_secs(1),
             "{protocols:?}: served {:?} too late",
-            served.duration_since(end)
+            last_success.duration_since(expiry)
         );
-        assert_eq!(refused.status, 502, "{protocols:?}: {refused:?}");
-        let line = record(&node, &refused);
-        assert!(is(&line, &[("reason", "upstream_identity"), ("detail", "peer_expired")]), "{line}");
+        assert_eq!(failure.status, 502, "{protocols:?}: {failure:?}");
+        let record = egress_record(&node, &failure);
+        assert!(has_fields(&record, &[("reason", "upstream_identity"), ("detail", "peer_expired")]), "{record}");
         assert_eq!(host.upstream.accepted(), 2, "one for all that was served, and one that was refused");
-        host.configure(speaks(&issue(&node.web, "spiffe://web/api", "api.test"), protocols));
-        until("a renewed one is believed", || ask(&mut node.proxy(X), API).status == 200);
+        host.set_config(server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), protocols));
+        wait_until("a renewed one is believed", || send_request(&mut node.connect_proxy(POD_X), API_REQUEST).status == 200);
     }
 }
 
 /// A CA that ends at `end`.
-fn ca_until(end: SystemTime) -> DevCa {
+fn ca_expiring_at(expiry: SystemTime) -> DevCa {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "a CA that ends");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    params.not_after = end.into();
+    params.not_after = expiry.into();
     let certificate = params.self_signed(&key).expect("signed");
     DevCa::from_pem(format!("{}{}", certificate.pem(), key.serialize_pem()).as_bytes()).expect("a CA")
 }
 
 #[test]
-fn the_own_ca_of_a_rule_is_believed_until_it_ends_also_where_certificates_outlive_it() {
+fn rejects_valid_leaf_of_expired_ca() {
     let mut node = Node::start();
     // A bundle with it must be active before.
-    let end = SystemTime::now() + Duration::from_secs(12);
-    node.web = ca_until(end);
+    let expiry = SystemTime::now() + Duration::from_secs(12);
+    node.web_ca = ca_expiring_at(expiry);
     node.publish(RULES);
-    let leaf = Leaf::of(&node.web, |params| params.subject_alt_names = dns(&["api.test"]));
-    let host = Host::start(&format!("{}:9443", node.ip(80)), leaf.speaks(&[]), |_, mut tls| {
+    let leaf = LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test"]));
+    let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), leaf.server_config(&[]), |_, mut tls| {
         if nova_testkit::read_request(&mut tls).is_ok() {
             let _ = tls.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         }
     });
-    let (refused, served) = ask_until_refused(&node);
-    assert!(served < end + Duration::from_secs(1), "served {:?} too late", served.duration_since(end));
+    let (failure, last_success) = request_until_failure(&node);
+    assert!(last_success < expiry + Duration::from_secs(1), "served {:?} too late", last_success.duration_since(expiry));
     assert!(host.upstream.accepted() > 2, "each request on a connection of its own");
-    let line = record(&node, &refused);
-    assert_eq!(refused.status, 502, "{refused:?}");
-    assert!(is(&line, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", "ca_expired")]), "{line}");
+    let record = egress_record(&node, &failure);
+    assert_eq!(failure.status, 502, "{failure:?}");
+    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", "ca_expired")]), "{record}");
 }
 
 #[test]
-fn a_callee_that_is_not_exactly_the_workload_gets_nothing_and_the_record_says_why() {
+fn rejects_callee_with_wrong_identity() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
-    let node = Node::with(Plan { hosts, ..Plan::default() });
-    let stranger = DevCa::generate().expect("a CA");
-    let own = "spiffe://dev.invalid/t/t/w/service-a";
-    let san = |ids: &'static [&'static str]| {
-        Leaf::of(&node.ca, |params| params.subject_alt_names = ids.iter().map(|id| uri(id)).collect()).speaks(&[])
+    let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
+    let unknown_ca = DevCa::generate().expect("a CA");
+    let callee_id = "spiffe://dev.invalid/t/t/w/service-a";
+    let with_uri_sans = |ids: &'static [&'static str]| {
+        LeafCert::issued_by(&node.ca, |params| params.subject_alt_names = ids.iter().map(|id| uri(id)).collect()).server_config(&[])
     };
     let servers = vec![
-        ("wrong_identity", speaks(&node.svid("b"), &[])),
+        ("wrong_identity", server_tls_config(&node.svid("b"), &[])),
         // The caller's own certificate, mirrored.
-        ("wrong_identity", speaks(&node.svid("x"), &[])),
-        ("unknown_issuer", speaks(&issue(&stranger, own, "service-a.t.nova"), &[])),
+        ("wrong_identity", server_tls_config(&node.svid("x"), &[])),
+        ("unknown_issuer", server_tls_config(&issue_cert(&unknown_ca, callee_id, "service-a.t.nova"), &[])),
         // An external CA of the rules, which vouches for others and never for us.
-        ("own_domain_from_foreign_ca", speaks(&issue(&node.partner, own, "service-a.t.nova"), &[])),
-        ("wrong_identity", speaks(&issue(&node.partner, "spiffe://partner/service-a", "service-a.t.nova"), &[])),
+        ("own_domain_from_foreign_ca", server_tls_config(&issue_cert(&node.partner_ca, callee_id, "service-a.t.nova"), &[])),
+        ("wrong_identity", server_tls_config(&issue_cert(&node.partner_ca, "spiffe://partner/service-a", "service-a.t.nova"), &[])),
         // Another trust domain, signed by our own CA.
-        ("unknown_issuer", san(&["spiffe://other.test/t/t/w/service-a"])),
-        ("bad_san", san(&["spiffe://dev.invalid/t/t/w/service-a", "spiffe://dev.invalid/t/t/w/b"])),
+        ("unknown_issuer", with_uri_sans(&["spiffe://other.test/t/t/w/service-a"])),
+        ("bad_san", with_uri_sans(&["spiffe://dev.invalid/t/t/w/service-a", "spiffe://dev.invalid/t/t/w/b"])),
         (
             "peer_expired",
-            Leaf::of(&node.ca, |params| {
+            LeafCert::issued_by(&node.ca, |params| {
                 params.subject_alt_names = vec![uri("spiffe://dev.invalid/t/t/w/service-a")];
                 (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2020, 1, 2));
             })
-            .speaks(&[]),
+            .server_config(&[]),
         ),
         (
             "extended_key_usage",
-            Leaf::of(&node.ca, |params| {
+            LeafCert::issued_by(&node.ca, |params| {
                 params.subject_alt_names = vec![uri("spiffe://dev.invalid/t/t/w/service-a")];
                 params.extended_key_usages = vec![ClientAuth];
             })
-            .speaks(&[]),
+            .server_config(&[]),
         ),
     ];
-    all_refused(&node, &format!("{}:{HTTPS}", node.ip(70)), A, servers);
+    assert_all_rejected(&node, &format!("{}:{HTTPS_PORT}", node.ip(70)), SERVICE_A_REQUEST, servers);
 }
 
 #[test]
-fn a_callee_that_speaks_no_tls_1_3_is_no_workload() {
+fn requires_tls13_between_workloads() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
-    let node = Node::with(Plan { hosts, ..Plan::default() });
-    let who = node.svid("service-a");
-    let old = speaks_versions(who.chain.clone(), who.key_der(), &[], &[&rustls::version::TLS12]);
-    let host = Host::polite(&format!("{}:{HTTPS}", node.ip(70)), old);
-    let answer = ask(&mut node.proxy(X), A);
-    let line = record(&node, &answer);
-    assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "protocol")]), "{line}");
-    host.configure(speaks(&who, &[]));
-    assert_eq!(ask(&mut node.proxy(X), A).status, 200);
+    let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
+    let certificate = node.svid("service-a");
+    let tls12_only = server_tls_config_with_versions(certificate.chain.clone(), certificate.key_der(), &[], &[&rustls::version::TLS12]);
+    let host = TlsUpstream::start_ok(&format!("{}:{HTTPS_PORT}", node.ip(70)), tls12_only);
+    let response = send_request(&mut node.connect_proxy(POD_X), SERVICE_A_REQUEST);
+    let record = egress_record(&node, &response);
+    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "protocol")]), "{record}");
+    host.set_config(server_tls_config(&certificate, &[]));
+    assert_eq!(send_request(&mut node.connect_proxy(POD_X), SERVICE_A_REQUEST).status, 200);
 }
 
 #[test]
-fn a_grpc_server_that_does_not_speak_http2_gets_no_call() {
+fn requires_h2_for_grpc_upstream() {
     let rules = format!(
         "{RULES}  - id: x-to-rpc\n    tenant: t\n    from: {{workload: x}}\n    to: {{external: api.test, port: 9444, ca: \
          web-ca, addresses: [NET.80/32]}}\n    grpc: {{services: [orders.v1.Orders], methods: [Get]}}\n"
     );
-    let node = Node::with(Plan { rules, ..Plan::default() });
-    let who = issue(&node.web, "spiffe://web/api", "api.test");
-    let call = "POST http://api.test:9444/orders.v1.Orders/Get HTTP/1.1\r\nHost: api.test:9444\r\nTE: trailers\r\n\
+    let node = Node::start_with(NodeOptions { rules, ..NodeOptions::default() });
+    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
+    let grpc_request = "POST http://api.test:9444/orders.v1.Orders/Get HTTP/1.1\r\nHost: api.test:9444\r\nTE: trailers\r\n\
                 Content-Length: 3\r\n\r\nask";
-    let host = Host::polite(&format!("{}:9444", node.ip(80)), speaks(&who, &["http/1.1"]));
+    let host = TlsUpstream::start_ok(&format!("{}:9444", node.ip(80)), server_tls_config(&certificate, &["http/1.1"]));
     for (alpn, detail) in [(&["http/1.1"][..], "protocol"), (&[], "no_http2")] {
-        host.configure(speaks(&who, alpn));
-        let answer = ask(&mut node.proxy(X), call);
-        let line = record(&node, &answer);
-        assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", detail)]), "{line}");
+        host.set_config(server_tls_config(&certificate, alpn));
+        let response = send_request(&mut node.connect_proxy(POD_X), grpc_request);
+        let record = egress_record(&node, &response);
+        assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", detail)]), "{record}");
     }
-    assert!(host.log.all().is_empty());
-    host.configure(speaks(&who, &["h2", "http/1.1"]));
-    assert_eq!(ask(&mut node.proxy(X), call).status, 200);
-    let seen = host.log.all().remove(0);
-    assert!(seen.alpn == "h2" && seen.has(":path: /orders.v1.Orders/Get") && seen.has("te: trailers"), "{seen:?}");
+    assert!(host.log.requests().is_empty());
+    host.set_config(server_tls_config(&certificate, &["h2", "http/1.1"]));
+    assert_eq!(send_request(&mut node.connect_proxy(POD_X), grpc_request).status, 200);
+    let received = host.log.requests().remove(0);
+    assert!(received.alpn == "h2" && received.has_line(":path: /orders.v1.Orders/Get") && received.has_line("te: trailers"), "{received:?}");
 }
 
 /// Hands each request's stream to `answer`.
-fn scripted(connection: &Connection, tls: TlsServer, answer: impl Fn(&mut H2<TlsServer>, u32)) {
-    let Ok(mut h2) = H2::server(tls) else { return };
-    while let Ok(event) = h2.event() {
+fn serve_scripted(connection: &UpstreamConn, tls: TlsServer, respond: impl Fn(&mut H2Conn<TlsServer>, u32)) {
+    let Ok(mut h2) = H2Conn::server(tls) else { return };
+    while let Ok(event) = h2.next_event() {
         if let Event::Headers { stream, fields, .. } = event {
-            connection.saw_fields(&fields);
-            answer(&mut h2, stream);
+            connection.record_fields(&fields);
+            respond(&mut h2, stream);
         }
     }
 }
 
 #[test]
-fn answers_in_http2_that_break_the_rules_of_messages_do_not_reach_the_app() {
+fn rejects_malformed_h2_responses() {
     let node = Node::start();
-    let who = issue(&node.web, "spiffe://web/api", "api.test");
+    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
     let ok = (":status", "200");
-    let answers: Vec<Vec<(&'static str, &'static str)>> = vec![
+    let responses: Vec<Vec<(&'static str, &'static str)>> = vec![
         vec![ok, ("connection", "close")],
         vec![ok, ("transfer-encoding", "chunked")],
         vec![ok, ("content-length", "1"), ("content-length", "2")],
@@ -285,116 +285,116 @@ fn answers_in_http2_that_break_the_rules_of_messages_do_not_reach_the_app() {
         vec![ok, ("x", "a\rb")],
         vec![ok, ("X-Upper", "a")],
     ];
-    let wrong = answers.clone();
-    let host = Host::start(&format!("{}:9443", node.ip(80)), speaks(&who, &["h2"]), move |connection, tls| {
-        let fields = wrong[connection.number % wrong.len()].clone();
-        scripted(connection, tls, move |h2, stream| {
+    let malformed = responses.clone();
+    let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2"]), move |connection, tls| {
+        let fields = malformed[connection.id % malformed.len()].clone();
+        serve_scripted(connection, tls, move |h2, stream| {
             let block = nova_testkit::hpack_of(&fields);
-            let _ = h2.try_bytes(&frame(HEADERS, 4, stream, &block));
-            let _ = h2.try_bytes(&frame(DATA, 1, stream, b"smuggled"));
+            let _ = h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block));
+            let _ = h2.try_send_raw(&encode_frame(DATA, 1, stream, b"smuggled"));
         });
     });
-    for fields in &answers {
+    for fields in &responses {
         // Each on a connection of its own: the bundle's revision is part of what may be shared.
         node.publish(RULES);
-        let mut link = node.proxy(X);
-        link.send(API);
-        let answer = read_answer(&mut link).expect("an answer");
-        assert_eq!(answer.status, 502, "{fields:?}: {answer:?}");
-        let line = record(&node, &answer);
-        assert!(is(&line, &[("verdict", "error")]), "{fields:?}: {line}");
-        assert!(["upstream_malformed", "upstream_closed"].contains(&line["reason"].as_str().expect("text")), "{line}");
+        let mut link = node.connect_proxy(POD_X);
+        link.send(API_REQUEST);
+        let response = read_response(&mut link).expect("an answer");
+        assert_eq!(response.status, 502, "{fields:?}: {response:?}");
+        let record = egress_record(&node, &response);
+        assert!(has_fields(&record, &[("verdict", "error")]), "{fields:?}: {record}");
+        assert!(["upstream_malformed", "upstream_closed"].contains(&record["reason"].as_str().expect("text")), "{record}");
     }
     // After each the host was offered HTTP/1.1 alone, which it does not speak.
-    assert_eq!((host.log.all().len(), host.upstream.accepted()), (answers.len(), 2 * answers.len()));
+    assert_eq!((host.log.requests().len(), host.upstream.accepted()), (responses.len(), 2 * responses.len()));
 }
 
 #[test]
-fn floods_of_interim_answers_and_giant_trailers_end_the_exchange() {
+fn aborts_on_1xx_flood_or_oversized_trailers() {
     let node = Node::start();
-    let who = issue(&node.web, "spiffe://web/api", "api.test");
-    let giant: String = "t".repeat(20_000);
-    let _host = Host::start(&format!("{}:9443", node.ip(80)), speaks(&who, &["h2"]), move |connection, tls| {
-        let (number, giant) = (connection.number, giant.clone());
-        scripted(connection, tls, move |h2, stream| {
+    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
+    let oversized: String = "t".repeat(20_000);
+    let _host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2"]), move |connection, tls| {
+        let (number, oversized) = (connection.id, oversized.clone());
+        serve_scripted(connection, tls, move |h2, stream| {
             if number == 0 {
                 let block = nova_testkit::hpack_of(&[(":status", "103"), ("x", "y")]);
-                while h2.try_bytes(&frame(HEADERS, 4, stream, &block)).is_ok() {}
+                while h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block)).is_ok() {}
             } else {
                 let block = nova_testkit::hpack_of(&[(":status", "200")]);
-                let _ = h2.try_bytes(&frame(HEADERS, 4, stream, &block));
-                let _ = h2.try_bytes(&frame(DATA, 0, stream, b"body"));
-                let _ = h2.try_bytes(&frame(HEADERS, 5, stream, &nova_testkit::hpack_of(&[("x", &giant[..16_000])])));
+                let _ = h2.try_send_raw(&encode_frame(HEADERS, 4, stream, &block));
+                let _ = h2.try_send_raw(&encode_frame(DATA, 0, stream, b"body"));
+                let _ = h2.try_send_raw(&encode_frame(HEADERS, 5, stream, &nova_testkit::hpack_of(&[("x", &oversized[..16_000])])));
             }
         });
     });
-    let answer = ask(&mut node.proxy(X), API);
-    assert_eq!(answer.status, 502, "{answer:?}");
+    let response = send_request(&mut node.connect_proxy(POD_X), API_REQUEST);
+    assert_eq!(response.status, 502, "{response:?}");
     node.publish(RULES);
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\nTE: trailers\r\n\r\n");
-    let text = String::from_utf8_lossy(&link.rest().unwrap_or_default()).into_owned();
+    let text = String::from_utf8_lossy(&link.read_remaining().unwrap_or_default()).into_owned();
     assert!(!text.contains("tttt") && !text.ends_with("0\r\n\r\n"), "{text}");
-    let is_cut = |line: &Value| is(line, &[("direction", "egress"), ("close", "upstream_malformed")]);
-    node.audited_once(|line| is_cut(line) && line["status"] == 200);
+    let is_aborted = |record: &Value| has_fields(record, &[("direction", "egress"), ("close", "upstream_malformed")]);
+    node.wait_for_record(|record| is_aborted(record) && record["status"] == 200);
 }
 
 #[test]
-fn a_host_that_knows_no_better_than_tls_1_2_is_called_unless_that_is_switched_off() {
+fn allows_tls12_hosts_unless_disabled() {
     for (sections, status) in [("", 200), ("[egress]\ntls12 = true\n", 200), ("[egress]\ntls12 = false\n", 502)] {
-        let node = Node::with(Plan { sections: sections.to_owned(), ..Plan::default() });
-        let who = issue(&node.web, "spiffe://web/api", "api.test");
-        let old = speaks_versions(who.chain.clone(), who.key_der(), &["h2", "http/1.1"], &[&rustls::version::TLS12]);
-        let host = Host::polite(&format!("{}:9443", node.ip(80)), old);
-        let answer = ask(&mut node.proxy(X), API);
-        assert_eq!(answer.status, status, "{sections}: {answer:?}");
+        let node = Node::start_with(NodeOptions { sections: sections.to_owned(), ..NodeOptions::default() });
+        let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
+        let tls12_only = server_tls_config_with_versions(certificate.chain.clone(), certificate.key_der(), &["h2", "http/1.1"], &[&rustls::version::TLS12]);
+        let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), tls12_only);
+        let response = send_request(&mut node.connect_proxy(POD_X), API_REQUEST);
+        assert_eq!(response.status, status, "{sections}: {response:?}");
         if status == 502 {
-            let line = record(&node, &answer);
-            assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "protocol")]), "{line}");
-            assert!(host.log.all().is_empty());
+            let record = egress_record(&node, &response);
+            assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "protocol")]), "{record}");
+            assert!(host.log.requests().is_empty());
         }
     }
 }
 
 /// No rule names a CA for `api.test`: those of the web vouch for it.
-fn without_ca() -> Plan {
-    Plan::default().edit_rule("x-to-api", json!({"to": {"ca": null}}))
+fn without_ca() -> NodeOptions {
+    NodeOptions::default().edit_rule("x-to-api", json!({"to": {"ca": null}}))
 }
 
 #[test]
-fn the_webs_cas_are_those_of_the_system_and_a_rules_own_ca_stands_in_their_place() {
-    let node = Node::with(Plan {
+fn rule_ca_replaces_system_roots() {
+    let node = Node::start_with(NodeOptions {
         prepare: |dir, ca| std::fs::write(dir.join("roots.pem"), ca.certificate_pem()).expect("written"),
         env: vec![("SSL_CERT_FILE", "DIR/roots.pem")],
         ..without_ca()
     });
-    let of_system = speaks(&issue(&node.ca, "spiffe://web/api", "api.test"), &[]);
-    let of_rule = speaks(&issue(&node.web, "spiffe://web/api", "api.test"), &[]);
-    let host = Host::polite(&format!("{}:9443", node.ip(80)), Arc::clone(&of_rule));
-    let refused = |config: &Arc<ServerConfig>| {
-        host.configure(Arc::clone(config));
-        let answer = ask(&mut node.proxy(X), API);
+    let system_signed = server_tls_config(&issue_cert(&node.ca, "spiffe://web/api", "api.test"), &[]);
+    let rule_signed = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), &[]);
+    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), Arc::clone(&rule_signed));
+    let assert_rejected = |config: &Arc<ServerConfig>| {
+        host.set_config(Arc::clone(config));
+        let response = send_request(&mut node.connect_proxy(POD_X), API_REQUEST);
         assert!(
-            is(&record(&node, &answer), &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]),
-            "{answer:?}"
+            has_fields(&egress_record(&node, &response), &[("reason", "upstream_identity"), ("detail", "unknown_issuer")]),
+            "{response:?}"
         );
     };
-    refused(&of_rule);
-    host.configure(Arc::clone(&of_system));
-    assert_eq!(ask(&mut node.proxy(X), API).status, 200);
+    assert_rejected(&rule_signed);
+    host.set_config(Arc::clone(&system_signed));
+    assert_eq!(send_request(&mut node.connect_proxy(POD_X), API_REQUEST).status, 200);
     node.publish(RULES);
-    refused(&of_system);
-    host.configure(of_rule);
-    assert_eq!(ask(&mut node.proxy(X), API).status, 200);
+    assert_rejected(&system_signed);
+    host.set_config(rule_signed);
+    assert_eq!(send_request(&mut node.connect_proxy(POD_X), API_REQUEST).status, 200);
 }
 
 #[test]
-fn a_system_whose_cas_are_named_and_not_there_believes_no_host_outside() {
-    let node = Node::with(Plan { env: vec![("SSL_CERT_FILE", "DIR/nothing.pem")], ..without_ca() });
-    let who = speaks(&issue(&node.web, "spiffe://web/api", "api.test"), &[]);
-    let host = Host::polite(&format!("{}:9443", node.ip(80)), who);
-    let answer = ask(&mut node.proxy(X), API);
-    assert!(is(&record(&node, &answer), &[("reason", "upstream_identity")]), "{answer:?}");
-    assert!(host.log.all().is_empty());
+fn fails_closed_without_system_roots() {
+    let node = Node::start_with(NodeOptions { env: vec![("SSL_CERT_FILE", "DIR/nothing.pem")], ..without_ca() });
+    let config = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), &[]);
+    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), config);
+    let response = send_request(&mut node.connect_proxy(POD_X), API_REQUEST);
+    assert!(has_fields(&egress_record(&node, &response), &[("reason", "upstream_identity")]), "{response:?}");
+    assert!(host.log.requests().is_empty());
     assert!(node.warnings().contains("SSL_CERT_FILE"), "{}", node.warnings());
 }

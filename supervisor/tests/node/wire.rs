@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use nova_testkit::PATIENCE;
+use nova_testkit::TIMEOUT;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 const ECHO_REPLY: u8 = 0;
@@ -12,7 +12,7 @@ const ECHO_REQUEST: u8 = 8;
 
 /// An echo message as it is on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Echoed {
+pub(crate) struct EchoPacket {
     pub(crate) from: Ipv4Addr,
     pub(crate) to: Ipv4Addr,
     pub(crate) id: u16,
@@ -20,25 +20,25 @@ pub(crate) struct Echoed {
     pub(crate) payload: Vec<u8>,
 }
 
-impl Echoed {
+impl EchoPacket {
     /// As the answer of who was asked.
-    pub(crate) fn turned(&self) -> Self {
+    pub(crate) fn to_reply(&self) -> Self {
         Self { from: self.to, to: self.from, ..self.clone() }
     }
 }
 
 /// Writes a setting of the namespace.
-pub(crate) fn set(path: &str, value: &str) {
+pub(crate) fn set_sysctl(path: &str, value: &str) {
     std::fs::write(path, value).unwrap_or_else(|error| panic!("{path}: {error}"));
 }
 
 /// Sees every ICMP packet of the namespace, and can send as anybody.
-pub(crate) struct Wire {
+pub(crate) struct IcmpTap {
     socket: Socket,
 }
 
-impl Wire {
-    pub(crate) fn tap() -> Self {
+impl IcmpTap {
+    pub(crate) fn open() -> Self {
         let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)).expect("root of the namespace");
         socket.set_nonblocking(true).expect("set");
         socket.set_header_included_v4(true).expect("set");
@@ -46,9 +46,9 @@ impl Wire {
     }
 
     /// The echo requests that came since.
-    pub(crate) fn requests(&self) -> Vec<Echoed> {
+    pub(crate) fn requests(&self) -> Vec<EchoPacket> {
         let mut requests = Vec::new();
-        while let Some(packet) = self.packet() {
+        while let Some(packet) = self.try_recv() {
             if packet[20] == ECHO_REQUEST {
                 requests.push(parse(&packet));
             }
@@ -57,11 +57,11 @@ impl Wire {
     }
 
     /// Waits for so many echo requests, and takes no more.
-    pub(crate) fn requests_until(&self, count: usize) -> Vec<Echoed> {
-        let (mut requests, deadline) = (Vec::new(), Instant::now() + PATIENCE);
+    pub(crate) fn wait_for_requests(&self, count: usize) -> Vec<EchoPacket> {
+        let (mut requests, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
         while requests.len() < count {
             assert!(Instant::now() < deadline, "only {} of {count} requests: {requests:?}", requests.len());
-            match self.packet() {
+            match self.try_recv() {
                 Some(packet) if packet[20] == ECHO_REQUEST => requests.push(parse(&packet)),
                 Some(_) => {}
                 None => std::thread::sleep(Duration::from_millis(5)),
@@ -76,24 +76,24 @@ impl Wire {
     }
 
     /// Sends an echo reply.
-    pub(crate) fn send(&self, answer: &Echoed) {
-        let length = u16::try_from(28 + answer.payload.len()).expect("short");
+    pub(crate) fn send_reply(&self, reply: &EchoPacket) {
+        let length = u16::try_from(28 + reply.payload.len()).expect("short");
         let mut packet = vec![0x45, 0];
         packet.extend(length.to_be_bytes());
         packet.extend([0, 0, 0, 0, 64, 1, 0, 0]);
-        packet.extend(answer.from.octets());
-        packet.extend(answer.to.octets());
+        packet.extend(reply.from.octets());
+        packet.extend(reply.to.octets());
         let mut message = vec![ECHO_REPLY, 0, 0, 0];
-        message.extend(answer.id.to_be_bytes());
-        message.extend(answer.sequence.to_be_bytes());
-        message.extend(&answer.payload);
+        message.extend(reply.id.to_be_bytes());
+        message.extend(reply.sequence.to_be_bytes());
+        message.extend(&reply.payload);
         let sum = checksum(&message).to_be_bytes();
         message[2..4].copy_from_slice(&sum);
         packet.extend(message);
-        self.socket.send_to(&packet, &SockAddr::from(SocketAddr::from((answer.to, 0)))).expect("sent");
+        self.socket.send_to(&packet, &SockAddr::from(SocketAddr::from((reply.to, 0)))).expect("sent");
     }
 
-    fn packet(&self) -> Option<Vec<u8>> {
+    fn try_recv(&self) -> Option<Vec<u8>> {
         let mut buffer = vec![0; 4096];
         match (&self.socket).read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
@@ -108,10 +108,10 @@ impl Wire {
     }
 }
 
-fn parse(packet: &[u8]) -> Echoed {
-    let address = |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
-    let number = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
-    Echoed { from: address(12), to: address(16), id: number(24), sequence: number(26), payload: packet[28..].to_vec() }
+fn parse(packet: &[u8]) -> EchoPacket {
+    let address = |offset: usize| Ipv4Addr::new(packet[offset], packet[offset + 1], packet[offset + 2], packet[offset + 3]);
+    let read_u16 = |offset: usize| u16::from_be_bytes([packet[offset], packet[offset + 1]]);
+    EchoPacket { from: address(12), to: address(16), id: read_u16(24), sequence: read_u16(26), payload: packet[28..].to_vec() }
 }
 
 /// RFC 1071.

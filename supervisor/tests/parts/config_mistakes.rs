@@ -8,7 +8,7 @@ use nova_daemon::report::Report;
 use nova_supervisor::config::{Config, EndpointSource, Mode, RouteConfig};
 use nova_supervisor::identity::IdentityConfig;
 
-const GOOD: &str = r#"
+const VALID: &str = r#"
 [node]
 id = "node-1"
 mode = "dev"
@@ -32,23 +32,23 @@ fn parse(text: &str) -> Result<Config, Report> {
     Config::parse(text, Path::new("/etc/nova/supervisor.toml"))
 }
 
-fn mistakes(text: &str) -> Vec<String> {
+fn diagnostics(text: &str) -> Vec<String> {
     let errors = parse(text).expect_err("the text has mistakes");
     errors.problems.iter().map(ToString::to_string).collect()
 }
 
 /// The mistakes must be exactly these: each pair is the beginning of a line and a piece of its remedy.
-fn assert_mistakes(text: &str, wanted: &[(&str, &str)]) {
-    let got = mistakes(text);
-    for (start, remedy) in wanted {
-        let found = got.iter().any(|line| line.starts_with(start) && line.contains(remedy));
-        assert!(found, "no line starts with {start:?} and holds {remedy:?} in:\n{}", got.join("\n"));
+fn assert_diagnostics(text: &str, expected: &[(&str, &str)]) {
+    let reported = diagnostics(text);
+    for (prefix, remedy) in expected {
+        let found = reported.iter().any(|line| line.starts_with(prefix) && line.contains(remedy));
+        assert!(found, "no line starts with {prefix:?} and holds {remedy:?} in:\n{}", reported.join("\n"));
     }
-    assert_eq!(got.len(), wanted.len(), "more was reported than expected:\n{}", got.join("\n"));
+    assert_eq!(reported.len(), expected.len(), "more was reported than expected:\n{}", reported.join("\n"));
 }
 
 #[test]
-fn fifteen_mistakes_in_one_file_are_all_reported_with_place_and_remedy() {
+fn reports_all_errors_with_location() {
     let text = r#"[node]
 mode = "prod"
 slot = 2
@@ -79,123 +79,123 @@ socket = "admin.sock"
 [polcy]
 "#;
     let file = "/etc/nova/supervisor.toml";
-    let at = |place: &str| format!("{file}:{place}");
-    let wanted = [
-        (at("1:2: node.id: is missing"), "bundles are signed for"),
-        (at("2:8: node.mode: \"prod\" is not a mode"), "\"production\""),
-        (at("3:8: node.slot: 2 is out of range"), "0 to 1"),
-        (at("4:1: node.uid: stands alone"), "add gid"),
-        (at("7:1: endpoints.file: stands beside control"), "exactly one"),
-        (at("8:2: policy.bundle: is missing"), "bundle.tar.gz"),
-        (at("9:1: policy.bundel: there is no such key"), "did you mean bundle?"),
-        (at("12:15: policy.stale_grace: \"24 hours\""), "\"24h\""),
-        (at("13:2: identity.dir: is missing"), "folder"),
-        (at("13:2: identity.trust_domain: is missing"), "without spiffe://"),
-        (at("17:13: guests.host_port: 1025 is out of range"), "15000"),
-        (at("20:10: routes.subnet: \"10.64.3.7/24\" has host bits"), "10.64.3.0/24"),
-        (at("22:24: resolver.servers: \"dns.example.com\""), "10.0.0.2:53"),
-        (at("25:12: audit.required: is not true or false"), "without quotes"),
-        (at("28:2: polcy: there is no such section"), "did you mean policy?"),
+    let located = |location: &str| format!("{file}:{location}");
+    let expected = [
+        (located("1:2: node.id: is missing"), "bundles are signed for"),
+        (located("2:8: node.mode: \"prod\" is not a mode"), "\"production\""),
+        (located("3:8: node.slot: 2 is out of range"), "0 to 1"),
+        (located("4:1: node.uid: stands alone"), "add gid"),
+        (located("7:1: endpoints.file: stands beside control"), "exactly one"),
+        (located("8:2: policy.bundle: is missing"), "bundle.tar.gz"),
+        (located("9:1: policy.bundel: there is no such key"), "did you mean bundle?"),
+        (located("12:15: policy.stale_grace: \"24 hours\""), "\"24h\""),
+        (located("13:2: identity.dir: is missing"), "folder"),
+        (located("13:2: identity.trust_domain: is missing"), "without spiffe://"),
+        (located("17:13: guests.host_port: 1025 is out of range"), "15000"),
+        (located("20:10: routes.subnet: \"10.64.3.7/24\" has host bits"), "10.64.3.0/24"),
+        (located("22:24: resolver.servers: \"dns.example.com\""), "10.0.0.2:53"),
+        (located("25:12: audit.required: is not true or false"), "without quotes"),
+        (located("28:2: polcy: there is no such section"), "did you mean policy?"),
     ];
-    let wanted: Vec<_> = wanted.iter().map(|(start, remedy)| (start.as_str(), *remedy)).collect();
-    assert_mistakes(text, &wanted);
+    let expected: Vec<_> = expected.iter().map(|(prefix, remedy)| (prefix.as_str(), *remedy)).collect();
+    assert_diagnostics(text, &expected);
 }
 
 #[test]
-fn an_empty_file_names_every_section_that_is_needed() {
-    let got = mistakes("");
+fn lists_required_sections_for_empty_file() {
+    let reported = diagnostics("");
     for section in ["node", "endpoints", "policy", "identity", "guests", "audit", "admin"] {
-        assert!(got.iter().any(|line| line.contains(&format!(" {section}: is missing"))), "{section}: {got:?}");
+        assert!(reported.iter().any(|line| line.contains(&format!(" {section}: is missing"))), "{section}: {reported:?}");
     }
-    assert_eq!(got.len(), 7, "{got:?}");
+    assert_eq!(reported.len(), 7, "{reported:?}");
 }
 
 #[test]
-fn broken_toml_is_reported_with_the_mistakes_of_other_lines_but_without_guesses() {
+fn recovers_from_toml_syntax_errors() {
     let text = "[node]\nid = node-1\nslot = 7\n[policy\nbundle = 'b'\n[guests]\nroot = 1\n";
-    let got = mistakes(text);
-    assert!(got.iter().any(|line| line.contains(":2:") && line.contains("not valid TOML")), "{got:?}");
-    assert!(got.iter().any(|line| line.contains(":4:") && line.contains("not valid TOML")), "{got:?}");
-    assert!(got.iter().any(|line| line.contains(":3:8: node.slot: 7 is out of range")), "{got:?}");
-    assert!(!got.iter().any(|line| line.contains("is missing")), "a guess: {got:?}");
+    let reported = diagnostics(text);
+    assert!(reported.iter().any(|line| line.contains(":2:") && line.contains("not valid TOML")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains(":4:") && line.contains("not valid TOML")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains(":3:8: node.slot: 7 is out of range")), "{reported:?}");
+    assert!(!reported.iter().any(|line| line.contains("is missing")), "a guess: {reported:?}");
 }
 
 #[test]
-fn what_is_only_for_a_lab_is_refused_in_production() {
+fn rejects_lab_settings_in_production() {
     let lab = "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n[interception]\nlifetime = \"5m\"\n";
-    for production in [GOOD.replace("mode = \"dev\"\n", ""), GOOD.replace("\"dev\"\n[end", "\"production\"\n[end")] {
-        let got = mistakes(&format!("{production}{lab}"));
-        assert_eq!(got.len(), 3, "{got:?}");
+    for production in [VALID.replace("mode = \"dev\"\n", ""), VALID.replace("\"dev\"\n[end", "\"production\"\n[end")] {
+        let reported = diagnostics(&format!("{production}{lab}"));
+        assert_eq!(reported.len(), 3, "{reported:?}");
         assert!(
-            got.iter().any(|mistake| mistake.contains("lifetime") && mistake.contains("shorter than an hour")),
-            "{got:?}"
+            reported.iter().any(|diagnostic| diagnostic.contains("lifetime") && diagnostic.contains("shorter than an hour")),
+            "{reported:?}"
         );
-        assert!(got[0].contains("identity.source: the dev identity source") && got[0].contains("mode = \"dev\""));
-        assert!(got[1].contains("lab: lab exceptions"), "{got:?}");
+        assert!(reported[0].contains("identity.source: the dev identity source") && reported[0].contains("mode = \"dev\""));
+        assert!(reported[1].contains("lab: lab exceptions"), "{reported:?}");
     }
-    let config = parse(&format!("{GOOD}{lab}")).expect("a lab in dev mode");
+    let config = parse(&format!("{VALID}{lab}")).expect("a lab in dev mode");
     assert_eq!(config.lab_destinations, ["127.0.0.0/8".parse().expect("a network")]);
 }
 
 #[test]
-fn the_trust_domain_of_the_dev_source_is_refused_for_files() {
-    for bad in ["dev.invalid", "spiffe://prod.example", "Prod.Example", "a/b", ""] {
-        let files = format!("source = \"files\"\ndir = \"certs\"\ntrust_domain = \"{bad}\"");
-        let got = mistakes(&GOOD.replace("source = \"dev\"", &files));
-        assert!(got.len() == 1 && got[0].contains(":14:16: identity.trust_domain:"), "{bad:?}: {got:?}");
+fn rejects_invalid_or_dev_trust_domain() {
+    for invalid in ["dev.invalid", "spiffe://prod.example", "Prod.Example", "a/b", ""] {
+        let files = format!("source = \"files\"\ndir = \"certs\"\ntrust_domain = \"{invalid}\"");
+        let reported = diagnostics(&VALID.replace("source = \"dev\"", &files));
+        assert!(reported.len() == 1 && reported[0].contains(":14:16: identity.trust_domain:"), "{invalid:?}: {reported:?}");
     }
 }
 
 #[test]
-fn keys_without_a_meaning_are_refused_not_ignored() {
-    let text = GOOD
+fn rejects_ineffective_keys() {
+    let text = VALID
         .replace("file = \"endpoints.yaml\"", "file = \"endpoints.yaml\"\nnovalet_uid = 0")
         .replace("source = \"dev\"", "source = \"dev\"\ndir = \"certs\"")
         + "[routes]\nsubnet = \"10.0.0.0/8\"\n";
-    let got = mistakes(&text);
+    let reported = diagnostics(&text);
     for key in ["endpoints.novalet_uid", "identity.dir", "routes.subnet"] {
-        assert!(got.iter().any(|line| line.contains(&format!("{key}: has no meaning without"))), "{key}: {got:?}");
+        assert!(reported.iter().any(|line| line.contains(&format!("{key}: has no meaning without"))), "{key}: {reported:?}");
     }
-    assert_eq!(got.len(), 3, "{got:?}");
+    assert_eq!(reported.len(), 3, "{reported:?}");
 }
 
 #[test]
-fn a_dedicated_instance_names_a_workload_that_there_can_be() {
-    let dedicated = |workload: &str| GOOD.replace("[node]\n", &format!("[node]\ndedicated = \"{workload}\"\n"));
-    assert!(parse(&dedicated("service-a")).is_ok() && GOOD.contains("[node]\n"));
-    for wrong in ["", "Service-A", "127", "service-a.t.nova"] {
-        let got = mistakes(&dedicated(wrong));
-        assert!(got.len() == 1 && got[0].contains("node.dedicated: "), "{wrong:?}: {got:?}");
+fn validates_dedicated_workload_id() {
+    let dedicated = |workload: &str| VALID.replace("[node]\n", &format!("[node]\ndedicated = \"{workload}\"\n"));
+    assert!(parse(&dedicated("service-a")).is_ok() && VALID.contains("[node]\n"));
+    for invalid in ["", "Service-A", "127", "service-a.t.nova"] {
+        let reported = diagnostics(&dedicated(invalid));
+        assert!(reported.len() == 1 && reported[0].contains("node.dedicated: "), "{invalid:?}: {reported:?}");
     }
 }
 
 #[test]
-fn a_socket_path_the_kernel_cannot_hold_is_refused() {
+fn rejects_overlong_socket_path() {
     let long = format!("/run/{}/admin.sock", "x".repeat(100));
-    let got = mistakes(&GOOD.replace("admin.sock", &long));
-    assert_eq!(got.len(), 1, "{got:?}");
-    assert!(got[0].contains("admin.socket") && got[0].contains("107"), "{got:?}");
+    let reported = diagnostics(&VALID.replace("admin.sock", &long));
+    assert_eq!(reported.len(), 1, "{reported:?}");
+    assert!(reported[0].contains("admin.socket") && reported[0].contains("107"), "{reported:?}");
 }
 
 #[test]
-fn a_key_given_twice_is_refused() {
-    let got = mistakes(&GOOD.replace("id = \"node-1\"", "id = \"node-1\"\nid = \"node-2\""));
-    assert!(got.iter().any(|line| line.contains(":4:1:") && line.contains("duplicate key")), "{got:?}");
+fn rejects_duplicate_key() {
+    let reported = diagnostics(&VALID.replace("id = \"node-1\"", "id = \"node-1\"\nid = \"node-2\""));
+    assert!(reported.iter().any(|line| line.contains(":4:1:") && line.contains("duplicate key")), "{reported:?}");
 }
 
 #[test]
-fn hosts_must_be_names_with_addresses() {
+fn validates_static_hosts() {
     let text =
-        format!("{GOOD}[resolver.hosts]\n\"bad name\" = \"10.0.0.1\"\nempty = []\n\"a.example\" = \"b.example\"\n");
-    let got = mistakes(&text);
-    assert!(got.iter().any(|line| line.contains("\"bad name\" is not a host name")), "{got:?}");
-    assert!(got.iter().any(|line| line.contains("empty has no address")), "{got:?}");
-    assert!(got.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")), "{got:?}");
+        format!("{VALID}[resolver.hosts]\n\"bad name\" = \"10.0.0.1\"\nempty = []\n\"a.example\" = \"b.example\"\n");
+    let reported = diagnostics(&text);
+    assert!(reported.iter().any(|line| line.contains("\"bad name\" is not a host name")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains("empty has no address")), "{reported:?}");
+    assert!(reported.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")), "{reported:?}");
 }
 
 #[test]
-fn a_short_file_is_enough_and_its_paths_are_relative_to_it() {
-    let config = parse(GOOD).expect("no mistakes");
+fn applies_defaults_and_relative_paths() {
+    let config = parse(VALID).expect("no mistakes");
     assert_eq!((config.node.id.as_str(), config.node.mode, config.node.slot), ("node-1", Mode::Dev, 0));
     assert!(config.node.workers >= 1 && config.node.run_as.is_none());
     let EndpointSource::File { path } = &config.endpoints else { unreachable!("{:?}", config.endpoints) };
@@ -209,7 +209,7 @@ fn a_short_file_is_enough_and_its_paths_are_relative_to_it() {
 }
 
 #[test]
-fn every_key_is_understood() {
+fn parses_full_configuration() {
     let text = r#"
 [node]
 id = "node-1"
@@ -268,29 +268,29 @@ socket = "/run/nova/admin.sock"
     assert!(matches!(config.routes, RouteConfig::Managed { .. }));
     assert_eq!(config.resolver.servers[0], SocketAddr::from(([10, 0, 0, 2], 53)));
     assert_eq!(config.resolver.timeout, Duration::from_millis(750));
-    let one = ("api.example.com".to_owned(), vec![IpAddr::V4(Ipv4Addr::new(10, 1, 1, 1))]);
-    assert!(config.resolver.hosts.contains(&one), "{:?}", config.resolver.hosts);
+    let entry = ("api.example.com".to_owned(), vec![IpAddr::V4(Ipv4Addr::new(10, 1, 1, 1))]);
+    assert!(config.resolver.hosts.contains(&entry), "{:?}", config.resolver.hosts);
     assert!(!config.audit.required && config.audit.opa_file.is_some_and(|file| file.ends_with("o")));
     assert_eq!((config.audit.denials_per_second, config.policy.min_serial), (7, 9));
     assert_eq!(config.audit.bytes_per_hour, Some(5_000_000));
 }
 
 #[test]
-fn the_decision_log_in_opas_form_is_another_file_and_a_budget_is_a_number() {
-    let mistakes = parse(&GOOD.replace("[audit]", "[audit]\nopa_file = \"./audit.jsonl\"\ndenials_per_second = 0"));
-    let mistakes = mistakes.expect_err("two mistakes").to_string();
-    assert!(mistakes.contains("audit.denials_per_second") && mistakes.contains("1000000"), "{mistakes}");
-    assert!(mistakes.contains("audit.opa_file: is the audit log itself"), "{mistakes}");
-    let config = parse(GOOD).expect("no mistakes");
+fn validates_audit_settings() {
+    let diagnostics = parse(&VALID.replace("[audit]", "[audit]\nopa_file = \"./audit.jsonl\"\ndenials_per_second = 0"));
+    let diagnostics = diagnostics.expect_err("two mistakes").to_string();
+    assert!(diagnostics.contains("audit.denials_per_second") && diagnostics.contains("1000000"), "{diagnostics}");
+    assert!(diagnostics.contains("audit.opa_file: is the audit log itself"), "{diagnostics}");
+    let config = parse(VALID).expect("no mistakes");
     assert!(config.audit.opa_file.is_none() && config.audit.denials_per_second > 0 && config.policy.min_serial == 0);
 }
 
 #[test]
-fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
-    let with = |identity: &str, more: &str| {
-        format!("{}{more}", GOOD.replace("source = \"dev\"", &format!("source = \"dev\"\n{identity}")))
+fn validates_each_table_in_list() {
+    let config_with = |identity: &str, sections: &str| {
+        format!("{}{sections}", VALID.replace("source = \"dev\"", &format!("source = \"dev\"\n{identity}")))
     };
-    for (bad, wanted) in [
+    for (invalid, expected) in [
         ("federated = [{trust_domain = \"dev.invalid\", bundle = \"a.pem\"}]", "belongs to the dev identity source"),
         ("federated = [{trust_domain = \"a.test\"}]", "says no bundle"),
         ("federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", nmae = \"a\"}]", "has no key \"nmae\""),
@@ -304,10 +304,10 @@ fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
             "there twice",
         ),
     ] {
-        let got = mistakes(&with(bad, ""));
-        assert!(got.len() == 1 && got[0].contains("identity.federated") && got[0].contains(wanted), "{bad}: {got:?}");
+        let reported = diagnostics(&config_with(invalid, ""));
+        assert!(reported.len() == 1 && reported[0].contains("identity.federated") && reported[0].contains(expected), "{invalid}: {reported:?}");
     }
-    for (bad, wanted) in [
+    for (invalid, expected) in [
         ("[certificates]\nname = \"a\"\n", "must be a list of tables"),
         ("[[certificates]]\nname = \"a\"\nchain = \"a.crt\"\n", "certificates.key: is missing"),
         ("[[certificates]]\nname = \"A\"\nchain = \"a.crt\"\nkey = \"a.key\"\n", "certificates.name"),
@@ -318,14 +318,14 @@ fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
         ("[interception]\nchain = \"a.pem\"\n", "stands alone"),
         ("[interception]\nkey = \"a.key\"\n", "stands alone"),
     ] {
-        let got = mistakes(&with("", bad));
-        assert!(got.len() == 1 && got[0].contains(wanted), "{bad}: {got:?}");
+        let reported = diagnostics(&config_with("", invalid));
+        assert!(reported.len() == 1 && reported[0].contains(expected), "{invalid}: {reported:?}");
     }
-    let good = with(
+    let valid = config_with(
         "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\"}]\ncrls = \"crls\"\npeer_grace = \"5s\"",
         "[[certificates]]\nname = \"a\"\nchain = \"a.crt\"\nkey = \"a.key\"\n[[certificates]]\nname = \"b\"\nchain = \"b\"\nkey = \"b\"\n",
     );
-    let config = parse(&good).expect("no mistake");
+    let config = parse(&valid).expect("no mistake");
     assert_eq!(config.trust.federated[0].name, "a-test");
     assert_eq!(config.trust.federated[0].bundle.as_deref(), Some(Path::new("/etc/nova/a.pem")));
     assert_eq!(config.trust.crls, [Path::new("/etc/nova/crls")]);
@@ -337,18 +337,18 @@ fn lists_of_tables_are_read_entry_by_entry_with_their_own_mistakes() {
 }
 
 #[test]
-fn an_issuer_of_tokens_must_say_whom_they_are_for_and_how_they_are_signed() {
-    let good = "[[tokens]]\nissuer = \"https://i.test\"\naudiences = [\"a\"]\njwks = \"jwks.json\"\nalgorithms = [\"ES256\"]\n";
-    let with = |text: &str| mistakes(&format!("{GOOD}{text}"));
+fn validates_token_issuers() {
+    let valid = "[[tokens]]\nissuer = \"https://i.test\"\naudiences = [\"a\"]\njwks = \"jwks.json\"\nalgorithms = [\"ES256\"]\n";
+    let diagnostics_with = |text: &str| diagnostics(&format!("{VALID}{text}"));
     let production = |text: &str| {
         let text = format!(
             "{}{text}",
-            GOOD.replace("mode = \"dev\"\n", "")
+            VALID.replace("mode = \"dev\"\n", "")
                 .replace("source = \"dev\"", "source = \"files\"\ndir = \"d\"\ntrust_domain = \"a.test\"")
         );
-        mistakes(&text)
+        diagnostics(&text)
     };
-    for (from, to, wanted) in [
+    for (from, to, expected) in [
         ("audiences = [\"a\"]\n", "", "tokens.audiences: is missing"),
         ("[\"a\"]", "[]", "no token would be for us"),
         ("algorithms = [\"ES256\"]\n", "", "tokens.algorithms: is missing"),
@@ -360,14 +360,14 @@ fn an_issuer_of_tokens_must_say_whom_they_are_for_and_how_they_are_signed() {
         ("algorithms", "leeway = \"6m\"\nalgorithms", "longer than 5 minutes"),
         ("jwks = \"jwks.json\"", "jwks_url = \"http://i.test/k\"", "plaintext to another machine"),
     ] {
-        let got = with(&good.replace(from, to));
-        assert!(got.len() == 1 && got[0].contains(wanted), "{wanted}: {got:?}");
+        let reported = diagnostics_with(&valid.replace(from, to));
+        assert!(reported.len() == 1 && reported[0].contains(expected), "{expected}: {reported:?}");
     }
-    let got = production(&good.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\""));
-    assert!(got.len() == 1 && got[0].contains("is plaintext"), "{got:?}");
-    let got = with(&format!("{good}{good}"));
-    assert!(got.len() == 1 && got[0].contains("there twice"), "{got:?}");
-    let config = parse(&format!("{GOOD}{good}")).expect("no mistake");
+    let reported = production(&valid.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\""));
+    assert!(reported.len() == 1 && reported[0].contains("is plaintext"), "{reported:?}");
+    let reported = diagnostics_with(&format!("{valid}{valid}"));
+    assert!(reported.len() == 1 && reported[0].contains("there twice"), "{reported:?}");
+    let config = parse(&format!("{VALID}{valid}")).expect("no mistake");
     assert_eq!(
         (config.tokens[0].audiences.as_slice(), config.tokens[0].leeway),
         (&["a".to_owned()][..], Duration::from_secs(30))
@@ -375,16 +375,16 @@ fn an_issuer_of_tokens_must_say_whom_they_are_for_and_how_they_are_signed() {
 }
 
 #[test]
-fn proxies_and_their_use_are_checked_and_a_password_in_an_address_is_not_repeated() {
+fn validates_proxies_and_hides_passwords() {
     let text = format!(
-        "{GOOD}[egress]\nproxy = \"nobody\"\ndirect = [\"10.0.0.1/8\", \"a b\"]\n\
+        "{VALID}[egress]\nproxy = \"nobody\"\ndirect = [\"10.0.0.1/8\", \"a b\"]\n\
          [[proxies]]\nname = \"corp\"\nurl = \"http://user:s3cret@proxy:1\"\n\
          [[proxies]]\nname = \"plain\"\nurl = \"http://proxy.test:3128\"\nca = \"ca.pem\"\n\
          [[proxies]]\nname = \"plain\"\nurl = \"https://proxy.test\"\n"
     );
     let file = "/etc/nova/supervisor.toml";
-    let all = mistakes(&text);
-    for (key, problem) in [
+    let reported = diagnostics(&text);
+    for (key, message) in [
         ("egress.proxy", "no [[proxies]] has the name"),
         ("egress.direct", "has host bits set"),
         ("egress.direct", "is no host and no network"),
@@ -393,32 +393,32 @@ fn proxies_and_their_use_are_checked_and_a_password_in_an_address_is_not_repeate
         ("proxies.name", "is there twice"),
         ("proxies.url", "does not name a host and a port"),
     ] {
-        let fits = |line: &&String| line.starts_with(file) && line.contains(key) && line.contains(problem);
-        assert_eq!(all.iter().filter(fits).count(), 1, "{key}: {problem} in {all:#?}");
+        let is_match = |line: &&String| line.starts_with(file) && line.contains(key) && line.contains(message);
+        assert_eq!(reported.iter().filter(is_match).count(), 1, "{key}: {message} in {reported:#?}");
     }
-    assert!(all.len() == 7 && !all.iter().any(|line| line.contains("s3cret")), "{all:#?}");
-    assert!(mistakes(&format!("{GOOD}[egress]\ndirect = [\"a.test\"]\n"))[0].contains("without proxy"));
-    let good = "[egress]\ntls12 = false\nproxy = \"corp\"\ndirect = [\"a.test\", \"*.b.test\", \"10.0.0.0/8\"]\n\
+    assert!(reported.len() == 7 && !reported.iter().any(|line| line.contains("s3cret")), "{reported:#?}");
+    assert!(diagnostics(&format!("{VALID}[egress]\ndirect = [\"a.test\"]\n"))[0].contains("without proxy"));
+    let valid = "[egress]\ntls12 = false\nproxy = \"corp\"\ndirect = [\"a.test\", \"*.b.test\", \"10.0.0.0/8\"]\n\
                 [[proxies]]\nname = \"corp\"\nurl = \"https://Proxy.test:3129/\"\nca = \"ca.pem\"\ncredential = \"login\"\n";
-    let config = parse(&format!("{GOOD}{good}")).expect("no mistakes").egress;
+    let config = parse(&format!("{VALID}{valid}")).expect("no mistakes").egress;
     assert!(!config.tls12 && config.proxy.as_deref() == Some("corp"));
     let proxy = &config.proxies[0];
     assert!(proxy.url.tls && proxy.url.port == 3129 && proxy.url.host.as_str() == "proxy.test");
     assert!(proxy.credential.as_deref() == Some(Path::new("/etc/nova/login")));
     let is_direct = |host| {
         let host = nova_model::host::Host::parse(host).expect("a host");
-        config.direct.iter().any(|direct| direct.covers(&host))
+        config.direct.iter().any(|direct| direct.matches(&host))
     };
     assert_eq!(["a.test", "x.b.test", "10.1.2.3"].map(is_direct), [true; 3]);
     assert_eq!(["x.a.test", "b.test", "ab.test", "11.0.0.1"].map(is_direct), [false; 4]);
 }
 
 #[test]
-fn a_name_server_on_port_0_and_routes_for_loopback_are_mistakes() {
+fn rejects_dns_port_0_and_loopback_subnet() {
     let text = format!(
-        "{GOOD}[resolver]\nservers = [\"127.0.0.1:0\"]\n[routes]\nmode = \"managed\"\nsubnet = \"127.0.0.0/8\"\n"
+        "{VALID}[resolver]\nservers = [\"127.0.0.1:0\"]\n[routes]\nmode = \"managed\"\nsubnet = \"127.0.0.0/8\"\n"
     );
-    let lines = mistakes(&text);
+    let lines = diagnostics(&text);
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines[0].contains("resolver.servers: \"127.0.0.1:0\" is not an address"), "{lines:?}");
     assert!(lines[1].contains("routes.subnet: is the machine's own loopback network"), "{lines:?}");

@@ -8,81 +8,81 @@ use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::convert;
-use nova_supervisor::endpoint::Stage;
-use nova_testkit::novalet::{Parrot, with_unknown_fields};
+use nova_supervisor::endpoint::EndpointStage;
+use nova_testkit::novalet::{ReplayAgent, with_unknown_fields};
 
-use crate::control_support::{FakeNovalet, Node, endpoint, remove, snapshot, until};
+use crate::control_support::{FakeNodeAgent, TestNode, endpoint, remove, snapshot, until};
 
-fn me() -> u32 {
+fn current_uid() -> u32 {
     nix::unistd::getuid().as_raw()
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_cut_in_the_middle_changes_nothing_and_the_next_one_counts() {
+async fn ignores_truncated_snapshot() {
     let dir = tempfile::tempdir().expect("a folder");
     let socket = dir.path().join("novalet.sock");
-    let node = Node::start();
-    let mut novalet = FakeNovalet::start_at(socket.clone());
-    node.call(&socket, me());
-    let (mut session, _) = novalet.session().await;
+    let node = TestNode::start();
+    let mut agent = FakeNodeAgent::start_at(socket.clone());
+    node.connect(&socket, current_uid());
+    let (mut session, _) = agent.accept().await;
     let a = || endpoint("a", 1, 11, State::Ready);
     session.send(snapshot(vec![a()])).await;
     session.phase("a", 1, Phase::Serving).await;
-    let (before, diary) = (node.endpoint("a"), node.diary.lines());
-    drop((session, novalet));
+    let (before, events) = (node.endpoint("a"), node.events.entries());
+    drop((session, agent));
     // It lacks a, and b comes whole before most of the cuts.
-    let whole = with_unknown_fields(&[endpoint("b", 1, 12, State::Ready), endpoint("c", 1, 13, State::Ready)], 1);
-    for end in [1, 5, 6, whole.len() / 2, whole.len() - 1] {
-        let parrot = Parrot::start_at(socket.clone(), whole[..end].to_vec());
-        until("it calls again and again", || parrot.calls() > 1).await;
+    let encoded = with_unknown_fields(&[endpoint("b", 1, 12, State::Ready), endpoint("c", 1, 13, State::Ready)], 1);
+    for end in [1, 5, 6, encoded.len() / 2, encoded.len() - 1] {
+        let replay = ReplayAgent::start_at(socket.clone(), encoded[..end].to_vec());
+        until("it calls again and again", || replay.call_count() > 1).await;
     }
-    assert_eq!(node.diary.lines(), diary);
-    let mut novalet = FakeNovalet::start_at(socket);
-    let (mut session, _) = novalet.session().await;
+    assert_eq!(node.events.entries(), events);
+    let mut agent = FakeNodeAgent::start_at(socket);
+    let (mut session, _) = agent.accept().await;
     session.send(snapshot(vec![a()])).await;
     session.phase("a", 1, Phase::Serving).await;
     assert!(Arc::ptr_eq(&before, &node.endpoint("a")));
-    assert_eq!((node.diary.lines(), node.table.load().len()), (diary, 1));
+    assert_eq!((node.events.entries(), node.table.load().len()), (events, 1));
 }
 
 #[tokio::test]
-async fn fields_that_this_build_does_not_know_change_nothing() {
+async fn ignores_unknown_fields() {
     let dir = tempfile::tempdir().expect("a folder");
     let socket = dir.path().join("novalet.sock");
-    let node = Node::start();
-    let _parrot = Parrot::start_at(socket.clone(), with_unknown_fields(&[endpoint("a", 1, 11, State::Ready)], 1));
-    node.call(&socket, me());
+    let node = TestNode::start();
+    let _replay = ReplayAgent::start_at(socket.clone(), with_unknown_fields(&[endpoint("a", 1, 11, State::Ready)], 1));
+    node.connect(&socket, current_uid());
     until("a is known", || node.table.load().len() == 1).await;
-    until("a serves", || node.endpoint("a").stage() == Stage::Serving).await;
+    until("a serves", || node.endpoint("a").stage() == EndpointStage::Serving).await;
 }
 
 #[tokio::test]
-async fn what_is_said_twice_is_done_once() {
-    let mut novalet = FakeNovalet::start();
-    let node = Node::start();
-    node.call(&novalet.socket, me());
-    let (mut session, _) = novalet.session().await;
+async fn applies_duplicate_updates_once() {
+    let mut agent = FakeNodeAgent::start();
+    let node = TestNode::start();
+    node.connect(&agent.socket, current_uid());
+    let (mut session, _) = agent.accept().await;
     let a = || endpoint("a", 1, 11, State::Ready);
     session.send(snapshot(vec![a(), a()])).await;
     session.phase("a", 1, Phase::Serving).await;
-    let diary = node.diary.lines();
-    for again in [Op::Upsert(a()), Op::Upsert(a()), snapshot(vec![a(), a(), a()])] {
-        session.send(again).await;
-        session.applied().await;
+    let events = node.events.entries();
+    for duplicate in [Op::Upsert(a()), Op::Upsert(a()), snapshot(vec![a(), a(), a()])] {
+        session.send(duplicate).await;
+        session.wait_for_applied().await;
     }
-    assert_eq!(node.diary.lines(), diary);
+    assert_eq!(node.events.entries(), events);
     for _ in 0..2 {
         session.send(remove("a", 1)).await;
         session.phase("a", 1, Phase::Drained).await;
     }
-    let ends = |line: &&String| line.as_str() == "acceptor- a:1";
-    assert_eq!(node.diary.lines().iter().filter(ends).count(), 1);
+    let is_close_event = |line: &&String| line.as_str() == "acceptor- a:1";
+    assert_eq!(node.events.entries().iter().filter(is_close_event).count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_agent_that_is_away_for_an_hour_is_not_missed() {
-    let node = Node::start();
-    let rows = |pods: &[(&str, u32)]| {
+async fn keeps_serving_during_long_agent_outage() {
+    let node = TestNode::start();
+    let snapshot_of = |pods: &[(&str, u32)]| {
         let row = |(pod, cid): &(&str, u32)| {
             let mut row = endpoint(pod, 1, *cid, State::Ready);
             // An hour of checks as often as usual.
@@ -91,33 +91,33 @@ async fn a_node_agent_that_is_away_for_an_hour_is_not_missed() {
         };
         nova_supervisor::control::Update::Snapshot { epoch: 1, rows: pods.iter().map(row).collect() }
     };
-    node.control.apply(rows(&[("a", 11), ("b", 12)])).await;
-    until("both serve", || ["a", "b"].iter().all(|pod| node.endpoint(pod).stage() == Stage::Serving)).await;
-    let (a, diary) = (node.endpoint("a"), node.diary.lines());
-    let connection = a.take_connection().expect("below the cap");
+    node.control.apply(snapshot_of(&[("a", 11), ("b", 12)])).await;
+    until("both serve", || ["a", "b"].iter().all(|pod| node.endpoint(pod).stage() == EndpointStage::Serving)).await;
+    let (a, events) = (node.endpoint("a"), node.events.entries());
+    let connection = a.try_admit().expect("below the cap");
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_mins(1)).await;
         // Its app is well one minute and ill the next.
         let reason = nova_supervisor::reason::Reason::GuestRefused;
-        let is_ill = node.endpoint("b").status.load().as_ref().is_some_and(|status| status.phase == "UNHEALTHY");
-        node.plane.set_health("b", if is_ill { Ok(()) } else { Err(reason) });
+        let is_unhealthy = node.endpoint("b").status.load().as_ref().is_some_and(|status| status.phase == "UNHEALTHY");
+        node.plane.set_health("b", if is_unhealthy { Ok(()) } else { Err(reason) });
     }
-    assert_eq!(node.diary.lines(), diary, "nothing was opened and nothing closed");
-    let waiting = std::iter::from_fn(|| node.control.board().next().now_or_never()).count();
-    assert!((1..=40).contains(&waiting), "{waiting} statuses wait for its return");
-    node.control.apply(rows(&[("a", 11)])).await;
+    assert_eq!(node.events.entries(), events, "nothing was opened and nothing closed");
+    let queued = std::iter::from_fn(|| node.control.statuses().next().now_or_never()).count();
+    assert!((1..=40).contains(&queued), "{queued} statuses wait for its return");
+    node.control.apply(snapshot_of(&[("a", 11)])).await;
     until("b is gone", || node.table.load().len() == 1).await;
-    assert!(Arc::ptr_eq(&a, &node.endpoint("a")) && a.stage() == Stage::Serving);
+    assert!(Arc::ptr_eq(&a, &node.endpoint("a")) && a.stage() == EndpointStage::Serving);
     assert_eq!(a.open_connections(), 1, "as when it left");
     drop(connection);
 }
 
 #[tokio::test]
-async fn the_second_owner_of_an_address_is_not_touched_by_the_removal_of_the_first() {
-    let mut novalet = FakeNovalet::start();
-    let node = Node::start();
-    node.call(&novalet.socket, me());
-    let (mut session, _) = novalet.session().await;
+async fn late_removal_spares_new_address_owner() {
+    let mut agent = FakeNodeAgent::start();
+    let node = TestNode::start();
+    node.connect(&agent.socket, current_uid());
+    let (mut session, _) = agent.accept().await;
     let draining = |row: proto::Endpoint| proto::Endpoint { state: State::Draining as i32, ..row };
     let first = endpoint("a", 5, 11, State::Ready);
     let second = proto::Endpoint { workload_ip: first.workload_ip.clone(), ..endpoint("b", 1, 12, State::Pending) };
@@ -132,6 +132,6 @@ async fn the_second_owner_of_an_address_is_not_touched_by_the_removal_of_the_fir
     // Late, and for the second time.
     session.send(remove("a", 5)).await;
     session.phase("a", 5, Phase::Drained).await;
-    assert!(Arc::ptr_eq(&b, &node.endpoint("b")) && b.stage() == Stage::EgressOnly);
-    assert!(!node.diary.has("acceptor- b:1"));
+    assert!(Arc::ptr_eq(&b, &node.endpoint("b")) && b.stage() == EndpointStage::EgressOnly);
+    assert!(!node.events.contains("acceptor- b:1"));
 }

@@ -1,12 +1,12 @@
 //! Endpoints from a file: the same service, another source.
 
-use nova_daemon::file_watch::EVERY;
+use nova_daemon::file_watch::POLL_INTERVAL;
 use nova_supervisor::control::file::FileSource;
-use nova_supervisor::endpoint::Stage;
+use nova_supervisor::endpoint::EndpointStage;
 
-use crate::control_support::{Node, until};
+use crate::control_support::{TestNode, until};
 
-const ONE: &str = "
+const ONE_ENDPOINT: &str = "
 endpoints:
   - workload_id: service-a
     tenant: t
@@ -20,90 +20,90 @@ endpoints:
 ";
 
 #[tokio::test]
-async fn a_broken_file_changes_nothing_and_a_mended_one_is_followed() {
+async fn ignores_invalid_file_and_reloads_valid() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
-    std::fs::write(&path, ONE).expect("writable");
-    let node = Node::start();
+    std::fs::write(&path, ONE_ENDPOINT).expect("writable");
+    let node = TestNode::start();
     let watcher = tokio::spawn(FileSource::new(path.clone(), "node-1".into()).run(node.control.clone()));
     until("the endpoint is known", || !node.table.load().is_empty()).await;
     let a = node.endpoint("pod-a");
-    until("it serves", || a.stage() == Stage::Serving).await;
+    until("it serves", || a.stage() == EndpointStage::Serving).await;
 
     // A second valid endpoint beside a broken row: nothing of the file counts.
-    let second = ONE.replace("endpoints:", "").replace("service-a", "service-b").replace("pod-a", "pod-b");
-    std::fs::write(&path, format!("{ONE}{second}")).expect("writable");
+    let second = ONE_ENDPOINT.replace("endpoints:", "").replace("service-a", "service-b").replace("pod-a", "pod-b");
+    std::fs::write(&path, format!("{ONE_ENDPOINT}{second}")).expect("writable");
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "two endpoints with one address");
     let renamed = dir.path().join("new");
     let second = second.replace("0.21", "0.22");
-    std::fs::write(&renamed, format!("{ONE}{second}")).expect("writable");
+    std::fs::write(&renamed, format!("{ONE_ENDPOINT}{second}")).expect("writable");
     std::fs::rename(&renamed, &path).expect("same folder");
-    until("the second serves", || node.table.load().iter().filter(|e| e.stage() == Stage::Serving).count() == 2).await;
+    until("the second serves", || node.table.load().iter().filter(|e| e.stage() == EndpointStage::Serving).count() == 2).await;
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the first was not touched");
 
     std::fs::write(&path, format!("endpoints:{second}")).expect("writable");
     until("the first is drained and gone", || node.table.load().len() == 1).await;
-    assert_eq!(a.stage(), Stage::Closed);
+    assert_eq!(a.stage(), EndpointStage::Closed);
     watcher.abort();
 }
 
 #[tokio::test]
-async fn a_drain_waits_for_connections_that_were_accepted_and_are_not_counted_yet() {
+async fn drain_waits_for_active_acceptors() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
-    let node = Node::start();
-    let watcher = serving(&path, &node).await;
+    let node = TestNode::start();
+    let watcher = watch_until_serving(&path, &node).await;
     let a = node.endpoint("pod-a");
-    let accepting = a.accepting();
-    std::fs::write(&path, ONE.replace("state: ready", "state: draining")).expect("writable");
-    until("it drains", || a.stage() == Stage::Draining).await;
+    let acceptor = a.register_acceptor();
+    std::fs::write(&path, ONE_ENDPOINT.replace("state: ready", "state: draining")).expect("writable");
+    until("it drains", || a.stage() == EndpointStage::Draining).await;
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    assert_eq!(a.stage(), Stage::Draining, "somebody may be in a queue");
-    let late = a.take_connection().expect("one of them");
-    drop(accepting);
+    assert_eq!(a.stage(), EndpointStage::Draining, "somebody may be in a queue");
+    let late = a.try_admit().expect("one of them");
+    drop(acceptor);
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    assert_eq!(a.stage(), Stage::Draining, "and is served now");
+    assert_eq!(a.stage(), EndpointStage::Draining, "and is served now");
     drop(late);
-    until("it is closed", || a.stage() == Stage::Closed).await;
+    until("it is closed", || a.stage() == EndpointStage::Closed).await;
     let status = a.status.load_full().expect("told");
     assert!(status.reason != "drain_timeout", "{status:?}");
     watcher.abort();
 }
 
 /// Watches `path` like a running supervisor, until the endpoint of `ONE` serves.
-async fn serving(path: &std::path::Path, node: &Node) -> tokio::task::JoinHandle<std::convert::Infallible> {
-    std::fs::write(path, ONE).expect("writable");
+async fn watch_until_serving(path: &std::path::Path, node: &TestNode) -> tokio::task::JoinHandle<std::convert::Infallible> {
+    std::fs::write(path, ONE_ENDPOINT).expect("writable");
     let source = FileSource::new(path.to_owned(), "node-1".into());
     let watcher = tokio::spawn(source.run(node.control.clone()));
-    until("it serves", || node.table.load().iter().any(|endpoint| endpoint.stage() == Stage::Serving)).await;
+    until("it serves", || node.table.load().iter().any(|endpoint| endpoint.stage() == EndpointStage::Serving)).await;
     watcher
 }
 
 #[tokio::test]
-async fn half_a_file_that_is_valid_by_itself_ends_no_endpoint() {
+async fn ignores_partially_written_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
-    let node = Node::start();
-    let watcher = serving(&path, &node).await;
+    let node = TestNode::start();
+    let watcher = watch_until_serving(&path, &node).await;
     let a = node.endpoint("pod-a");
     // Somebody writes in place and is never done for long: at every look the file is another beginning of a list.
     for round in 0..40 {
         std::fs::write(&path, format!("endpoints: []\n{}", "#\n".repeat(round))).expect("writable");
-        tokio::time::sleep(EVERY / 2).await;
+        tokio::time::sleep(POLL_INTERVAL / 2).await;
     }
-    std::fs::write(&path, ONE).expect("writable");
-    tokio::time::sleep(EVERY * 5).await;
-    assert_eq!(a.stage(), Stage::Serving);
+    std::fs::write(&path, ONE_ENDPOINT).expect("writable");
+    tokio::time::sleep(POLL_INTERVAL * 5).await;
+    assert_eq!(a.stage(), EndpointStage::Serving);
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "it was not touched");
     watcher.abort();
 }
 
 #[tokio::test]
-async fn a_pipe_or_a_device_in_place_of_the_file_stops_nothing() {
+async fn survives_fifo_or_device_as_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("endpoints.yaml");
-    let node = Node::start();
-    let watcher = serving(&path, &node).await;
+    let node = TestNode::start();
+    let watcher = watch_until_serving(&path, &node).await;
     std::fs::remove_file(&path).expect("removable");
     nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a pipe is no list");
@@ -111,9 +111,9 @@ async fn a_pipe_or_a_device_in_place_of_the_file_stops_nothing() {
     std::os::unix::fs::symlink("/dev/zero", &path).expect("a link");
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a device is no list");
     std::fs::remove_file(&path).expect("removable");
-    std::fs::write(&path, ONE.replace("generation: 1", "generation: 2")).expect("writable");
+    std::fs::write(&path, ONE_ENDPOINT.replace("generation: 1", "generation: 2")).expect("writable");
     until("the mended file is followed", || {
-        node.table.load().iter().any(|e| e.spec().generation == 2 && e.stage() == Stage::Serving)
+        node.table.load().iter().any(|e| e.spec().generation == 2 && e.stage() == EndpointStage::Serving)
     })
     .await;
     watcher.abort();

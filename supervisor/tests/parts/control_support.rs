@@ -11,117 +11,117 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use nova_model::Port;
 use nova_proto::ids::WorkloadId;
-use nova_supervisor::control::client::{Client, Introduction};
-use nova_supervisor::control::{Control, DataPlane, PolicyView, RouteOwner, Services, Timing};
+use nova_supervisor::control::client::{AgentClient, InstanceInfo};
+use nova_supervisor::control::{ControlHandle, DataPlane, PolicyView, RouteManager, Services, Timing};
 use nova_supervisor::endpoint::table::EndpointTable;
-use nova_supervisor::endpoint::{Endpoint, EndpointSpec, Stage};
+use nova_supervisor::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use nova_supervisor::identity::{
     DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles,
 };
-use nova_supervisor::net::guest::Unwell;
-use nova_supervisor::net::pair::Pair;
+use nova_supervisor::net::guest::HealthFailure;
+use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
-pub(crate) use nova_testkit::novalet::{DEADLINE, FakeNovalet, Session, endpoint, port, remove, snapshot};
+pub(crate) use nova_testkit::novalet::{SESSION_TIMEOUT, FakeNodeAgent, Session, endpoint, port, remove, snapshot};
 use tokio::sync::watch;
 
 /// What happened, in order.
 #[derive(Clone, Default)]
-pub(crate) struct Diary(Arc<Mutex<Vec<String>>>);
+pub(crate) struct EventLog(Arc<Mutex<Vec<String>>>);
 
-impl Diary {
-    pub(crate) fn write(&self, line: String) {
-        self.0.lock().expect("no panic while held").push(line);
+impl EventLog {
+    pub(crate) fn push(&self, event: String) {
+        self.0.lock().expect("no panic while held").push(event);
     }
 
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub(crate) fn entries(&self) -> Vec<String> {
         self.0.lock().expect("no panic while held").clone()
     }
 
-    pub(crate) fn has(&self, line: &str) -> bool {
-        self.lines().iter().any(|other| other == line)
+    pub(crate) fn contains(&self, event: &str) -> bool {
+        self.entries().iter().any(|entry| entry == event)
     }
 
-    pub(crate) fn position(&self, line: &str) -> usize {
-        let lines = self.lines();
-        lines.iter().position(|other| other == line).unwrap_or_else(|| panic!("{line:?} in {lines:?}"))
+    pub(crate) fn position(&self, event: &str) -> usize {
+        let entries = self.entries();
+        entries.iter().position(|entry| entry == event).unwrap_or_else(|| panic!("{event:?} in {entries:?}"))
     }
 }
 
 #[derive(Default)]
-pub(crate) struct FakePlane {
-    pub(crate) diary: Diary,
-    sick: Mutex<HashMap<String, Reason>>,
+pub(crate) struct FakeDataPlane {
+    pub(crate) events: EventLog,
+    unhealthy: Mutex<HashMap<String, Reason>>,
     /// Pods behind whose link nobody is.
     gone: Mutex<HashSet<String>>,
 }
 
-impl FakePlane {
+impl FakeDataPlane {
     pub(crate) fn set_gone(&self, pod: &str) {
         self.gone.lock().expect("no panic while held").insert(pod.to_owned());
     }
 
     pub(crate) fn set_health(&self, pod: &str, health: Result<(), Reason>) {
-        let mut sick = self.sick.lock().expect("no panic while held");
+        let mut unhealthy = self.unhealthy.lock().expect("no panic while held");
         match health {
-            Ok(()) => sick.remove(pod),
-            Err(reason) => sick.insert(pod.to_owned(), reason),
+            Ok(()) => unhealthy.remove(pod),
+            Err(reason) => unhealthy.insert(pod.to_owned(), reason),
         };
     }
 }
 
-struct Acceptor(Diary, String);
+struct Acceptor(EventLog, String);
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        self.0.write(format!("acceptor- {}", self.1));
+        self.0.push(format!("acceptor- {}", self.1));
     }
 }
 
-fn name(endpoint: &Endpoint) -> String {
+fn endpoint_label(endpoint: &Endpoint) -> String {
     let spec = endpoint.spec();
     format!("{}:{}", spec.pod_uid, spec.generation)
 }
 
-impl DataPlane for FakePlane {
+impl DataPlane for FakeDataPlane {
     fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>> {
-        self.diary.write(format!("bind {} {}", name(endpoint), port.port));
+        self.events.push(format!("bind {} {}", endpoint_label(endpoint), port.port));
         Ok(vec![std::fs::File::open("/dev/null")?.into()])
     }
 
     fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()> {
         assert_eq!(sockets.len(), 1, "what was bound is what listens");
-        self.diary.write(format!("listen {} {}", name(endpoint), port.port));
-        let (diary, line) = (self.diary.clone(), format!("closed {} {}", name(endpoint), port.port));
+        self.events.push(format!("listen {} {}", endpoint_label(endpoint), port.port));
+        let (events, event) = (self.events.clone(), format!("closed {} {}", endpoint_label(endpoint), port.port));
         let mut stage = endpoint.watch_stage();
         tokio::spawn(async move {
-            let _gone = stage.wait_for(|stage| *stage >= Stage::Draining).await.map(drop);
-            diary.write(line);
+            let _closed = stage.wait_for(|stage| *stage >= EndpointStage::Draining).await.map(drop);
+            events.push(event);
         });
         Ok(())
     }
 
-    fn leave_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
-        self.diary.write(format!("leave {} {}", name(endpoint), port.port));
+    fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
+        self.events.push(format!("leave {} {}", endpoint_label(endpoint), port.port));
     }
 
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
-        self.diary.write(format!("close {} {}", name(endpoint), port.port));
+        self.events.push(format!("close {} {}", endpoint_label(endpoint), port.port));
     }
 
     fn supersede(&self, _: &Arc<Endpoint>, _: &Port) {}
 
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
-        let name = name(endpoint);
-        self.diary.write(format!("acceptor+ {name}"));
-        Ok(Box::new(Acceptor(self.diary.clone(), name)))
+        let label = endpoint_label(endpoint);
+        self.events.push(format!("acceptor+ {label}"));
+        Ok(Box::new(Acceptor(self.events.clone(), label)))
     }
 
-    fn health(&self, endpoint: &Arc<Endpoint>, _: &Port) -> BoxFuture<'static, Result<(), Unwell>> {
+    fn check_health(&self, endpoint: &Arc<Endpoint>, _: &Port) -> BoxFuture<'static, Result<(), HealthFailure>> {
         let pod = endpoint.spec().pod_uid.to_string();
-        let sick = self.sick.lock().expect("no panic while held").get(&pod).copied();
-        Box::pin(async move { sick.map_or(Ok(()), |reason| Err(reason.into())) })
+        let unhealthy = self.unhealthy.lock().expect("no panic while held").get(&pod).copied();
+        Box::pin(async move { unhealthy.map_or(Ok(()), |reason| Err(reason.into())) })
     }
 
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
@@ -130,59 +130,59 @@ impl DataPlane for FakePlane {
     }
 }
 
-pub(crate) struct FakeRoutes(Diary);
+pub(crate) struct FakeRoutes(EventLog);
 
-impl RouteOwner for FakeRoutes {
+impl RouteManager for FakeRoutes {
     fn ensure(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.0.write(format!("route+ {ip}"));
+        self.0.push(format!("route+ {ip}"));
         Ok(())
     }
 
     fn release(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.0.write(format!("route- {ip}"));
+        self.0.push(format!("route- {ip}"));
         Ok(())
     }
 }
 
 /// The first SVIDs of the dev source, and whose it was asked for and how long.
-pub(crate) struct WatchedSource {
+pub(crate) struct RecordingSource {
     dev: Arc<DevSource>,
-    asked: Diary,
-    issued: Mutex<Vec<Issued>>,
+    subscriptions: EventLog,
+    subscribers: Mutex<Vec<Subscriber>>,
 }
 
 /// What one subscriber was told first, and where more can be said.
-struct Issued {
+struct Subscriber {
     pod: String,
-    first: SvidState,
+    initial: SvidState,
     sender: Weak<watch::Sender<SvidState>>,
 }
 
-impl WatchedSource {
+impl RecordingSource {
     /// Takes the SVIDs of a pod back, or gives it its first ones again.
     pub(crate) fn set_revoked(&self, pod: &str, is_revoked: bool) {
-        for issued in self.issued.lock().expect("no panic while held").iter().filter(|issued| issued.pod == pod) {
+        for subscriber in self.subscribers.lock().expect("no panic while held").iter().filter(|subscriber| subscriber.pod == pod) {
             let state =
-                if is_revoked { SvidState::Revoked("as the test says".to_owned()) } else { issued.first.clone() };
-            if let Some(sender) = issued.sender.upgrade() {
+                if is_revoked { SvidState::Revoked("as the test says".to_owned()) } else { subscriber.initial.clone() };
+            if let Some(sender) = subscriber.sender.upgrade() {
                 sender.send_replace(state);
             }
         }
     }
 }
 
-impl IdentitySource for WatchedSource {
-    fn subscribe(&self, who: IdentityRequest) -> Subscription {
-        self.asked.write(format!("{} of {}", who.spiffe_id, who.pod_uid));
-        let (pod, diary) = (who.pod_uid.to_string(), self.asked.clone());
-        let first = self.dev.subscribe(who).borrow().clone();
-        let (sender, subscription) = watch::channel(first.clone());
+impl IdentitySource for RecordingSource {
+    fn subscribe(&self, request: IdentityRequest) -> Subscription {
+        self.subscriptions.push(format!("{} of {}", request.spiffe_id, request.pod_uid));
+        let (pod, events) = (request.pod_uid.to_string(), self.subscriptions.clone());
+        let initial = self.dev.subscribe(request).borrow().clone();
+        let (sender, subscription) = watch::channel(initial.clone());
         let sender = Arc::new(sender);
-        let issued = Issued { pod: pod.clone(), first, sender: Arc::downgrade(&sender) };
-        self.issued.lock().expect("no panic while held").push(issued);
+        let subscriber = Subscriber { pod: pod.clone(), initial, sender: Arc::downgrade(&sender) };
+        self.subscribers.lock().expect("no panic while held").push(subscriber);
         tokio::spawn(async move {
             sender.closed().await;
-            diary.write(format!("{pod} is forgotten"));
+            events.push(format!("{pod} is forgotten"));
         });
         subscription
     }
@@ -191,8 +191,8 @@ impl IdentitySource for WatchedSource {
         self.dev.trust_bundles()
     }
 
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Arc::clone(&self.dev).follow()
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Arc::clone(&self.dev).run()
     }
 }
 
@@ -200,18 +200,18 @@ impl IdentitySource for WatchedSource {
 pub(crate) struct FakePolicy(watch::Sender<u64>, std::sync::atomic::AtomicBool);
 
 impl FakePolicy {
-    pub(crate) fn set_knows(&self, knows: bool) {
-        self.1.store(knows, std::sync::atomic::Ordering::SeqCst);
+    pub(crate) fn set_has_workloads(&self, has_workloads: bool) {
+        self.1.store(has_workloads, std::sync::atomic::Ordering::SeqCst);
         self.0.send_modify(|count| *count += 1);
     }
 }
 
 impl PolicyView for FakePolicy {
-    fn knows(&self, _: &EndpointSpec) -> bool {
+    fn has_workload(&self, _: &EndpointSpec) -> bool {
         self.1.load(std::sync::atomic::Ordering::SeqCst)
     }
 
-    fn decides(&self) -> bool {
+    fn can_authorize(&self) -> bool {
         true
     }
 
@@ -225,98 +225,98 @@ impl PolicyView for FakePolicy {
 }
 
 /// A supervisor's control side with fakes around it.
-pub(crate) struct Node {
-    pub(crate) control: Control,
+pub(crate) struct TestNode {
+    pub(crate) control: ControlHandle,
     pub(crate) table: Arc<EndpointTable>,
-    pub(crate) plane: Arc<FakePlane>,
+    pub(crate) plane: Arc<FakeDataPlane>,
     pub(crate) policy: Arc<FakePolicy>,
-    pub(crate) identity: Arc<WatchedSource>,
-    pub(crate) diary: Diary,
+    pub(crate) identity: Arc<RecordingSource>,
+    pub(crate) events: EventLog,
     /// SVIDs that somebody asked for.
-    pub(crate) asked: Diary,
+    pub(crate) subscriptions: EventLog,
     _dir: tempfile::TempDir,
 }
 
-pub(crate) fn fast() -> Timing {
+pub(crate) fn fast_timing() -> Timing {
     let short = Duration::from_millis(5);
     Timing {
-        first_retry: short,
-        last_retry: Duration::from_millis(20),
-        status_gap: Duration::from_millis(1),
+        min_retry_delay: short,
+        max_retry_delay: Duration::from_millis(20),
+        status_interval: Duration::from_millis(1),
         // Time to see what is before them, also on a busy machine.
-        svid_deadline: Duration::from_secs(5),
-        cut_deadline: Duration::from_secs(30),
-        first_reconnect: short,
-        last_reconnect: Duration::from_millis(50),
+        svid_timeout: Duration::from_secs(5),
+        abort_timeout: Duration::from_secs(30),
+        min_reconnect_delay: short,
+        max_reconnect_delay: Duration::from_millis(50),
     }
 }
 
-impl Node {
+impl TestNode {
     pub(crate) fn start() -> Self {
-        Self::with(fast())
+        Self::with_timing(fast_timing())
     }
 
-    pub(crate) fn with(timing: Timing) -> Self {
+    pub(crate) fn with_timing(timing: Timing) -> Self {
         let ca = DevCa::generate().expect("a CA");
-        let (diary, asked) = (Diary::default(), Diary::default());
-        let plane = Arc::new(FakePlane { diary: diary.clone(), ..FakePlane::default() });
+        let (events, subscriptions) = (EventLog::default(), EventLog::default());
+        let plane = Arc::new(FakeDataPlane { events: events.clone(), ..FakeDataPlane::default() });
         let policy = Arc::new(FakePolicy(watch::Sender::new(0), true.into()));
         let dev = Arc::new(DevSource::new(true, ca).expect("dev mode"));
-        let identity = Arc::new(WatchedSource { dev, asked: asked.clone(), issued: Mutex::default() });
+        let identity = Arc::new(RecordingSource { dev, subscriptions: subscriptions.clone(), subscribers: Mutex::default() });
         let table = Arc::new(EndpointTable::default());
         let dir = tempfile::tempdir().expect("a directory");
-        let means = Services {
+        let services = Services {
             plane: plane.clone(),
             identity: identity.clone(),
             credentials: Arc::default(),
-            routes: Arc::new(FakeRoutes(diary.clone())),
+            routes: Arc::new(FakeRoutes(events.clone())),
             policy: policy.clone(),
             sockets: Arc::default(),
             table: Arc::clone(&table),
-            pair: Pair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") },
+            pair: InstancePair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).expect("created") },
             timing,
         };
-        let (control, service) = Control::new(means);
+        let (control, service) = ControlHandle::new(services);
         tokio::spawn(service);
-        Self { control, table, plane, policy, identity, diary, asked, _dir: dir }
+        Self { control, table, plane, policy, identity, events, subscriptions, _dir: dir }
     }
 
     /// Calls novalet at `socket`, which must be served by `novalet_uid`.
-    pub(crate) fn call(&self, socket: &Path, novalet_uid: u32) -> tokio::task::JoinHandle<std::convert::Infallible> {
-        self.call_as(None, socket, novalet_uid)
+    pub(crate) fn connect(&self, socket: &Path, agent_uid: u32) -> tokio::task::JoinHandle<std::convert::Infallible> {
+        self.connect_as(None, socket, agent_uid)
     }
 
     /// The same as the instance of one workload.
-    pub(crate) fn call_as(
+    pub(crate) fn connect_as(
         &self,
         dedicated: Option<&str>,
         socket: &Path,
-        novalet_uid: u32,
+        agent_uid: u32,
     ) -> tokio::task::JoinHandle<std::convert::Infallible> {
         let dedicated = dedicated.map(|workload| WorkloadId::new(workload).expect("a workload id"));
-        let client = Client {
+        let client = AgentClient {
             socket: socket.to_owned(),
-            novalet_uid,
-            introduction: Introduction { instance: "a".into(), slot: 0, dedicated },
+            agent_uid,
+            instance_info: InstanceInfo { instance: "a".into(), slot: 0, dedicated },
             control: self.control.clone(),
             policy: self.policy.clone(),
-            timing: fast(),
+            timing: fast_timing(),
         };
         tokio::spawn(client.run())
     }
 
     pub(crate) fn endpoint(&self, pod: &str) -> Arc<Endpoint> {
-        let now = self.table.load();
-        now.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod).cloned().expect("the endpoint is known")
+        let endpoints = self.table.load();
+        endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod).cloned().expect("the endpoint is known")
     }
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn until(description: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(SESSION_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {description}"));
 }

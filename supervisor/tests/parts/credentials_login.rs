@@ -11,16 +11,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use nova_daemon::part::Part;
-use nova_supervisor::config::{BundleUrl, CredentialConfig, Reach, VaultConfig, VaultLogin};
+use nova_daemon::part::Component;
+use nova_supervisor::config::{ServiceUrl, CredentialConfig, ServiceTransport, VaultConfig, VaultLogin};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
 use nova_supervisor::identity::{DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, TrustBundles};
 use nova_testkit::endpoint::spec;
-use nova_testkit::tokens::{Key, now, sign};
+use nova_testkit::tokens::{IssuerKey, now, sign};
 use nova_testkit::vault::Vault;
-use nova_testkit::{PATIENCE, issue, until};
+use nova_testkit::{TIMEOUT, issue_cert, wait_until};
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
@@ -30,73 +30,73 @@ use zeroize::Zeroizing;
 use crate::control_stream::foreign_socket;
 
 /// What stands in front of a point of P-256 in a public key.
-const P256: [u8; 26] = [
+const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
     0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
-const OURS: &str = "spiffe://prod.example/supervisor/node-1";
+const SUPERVISOR_ID: &str = "spiffe://prod.example/supervisor/node-1";
 
 /// A source that has JWT-SVIDs.
-struct Tokens {
+struct JwtSource {
     certificates: DevSource,
-    key: Key,
+    key: IssuerKey,
     /// Whoever asks for the first token panics.
-    is_broken: AtomicBool,
+    panic_once: AtomicBool,
 }
 
-impl IdentitySource for Tokens {
-    fn subscribe(&self, who: IdentityRequest) -> Subscription {
-        self.certificates.subscribe(who)
+impl IdentitySource for JwtSource {
+    fn subscribe(&self, request: IdentityRequest) -> Subscription {
+        self.certificates.subscribe(request)
     }
 
     fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>> {
         self.certificates.trust_bundles()
     }
 
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         ready(()).boxed()
     }
 
-    fn own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
-        assert!(!self.is_broken.swap(false, Ordering::SeqCst), "the thread that asks has to start again");
-        let claims = json!({"sub": OURS, "aud": [audience], "iat": now(), "exp": now() + 300});
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
+        assert!(!self.panic_once.swap(false, Ordering::SeqCst), "the thread that asks has to start again");
+        let claims = json!({"sub": SUPERVISOR_ID, "aud": [audience], "iat": now(), "exp": now() + 300});
         ready(Ok(Zeroizing::new(sign(&self.key.header(), &claims, &self.key)))).boxed()
     }
 }
 
 #[test]
 #[ignore = "interop: needs Vault"]
-fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_after_a_panic() {
-    let free = SocketAddr::from(([127, 0, 0, 1], nova_testkit::free_port()));
+fn logs_in_and_renews_with_jwt_svid() {
+    let address = SocketAddr::from(([127, 0, 0, 1], nova_testkit::free_port()));
     let ca = DevCa::generate().expect("a CA");
-    let certificate = issue(&ca, "spiffe://stores/vault", "localhost");
-    let vault = Vault::start_with(Some((&free.to_string(), &certificate)));
-    let key = Key::ec("k1");
-    let public = STANDARD.encode([P256.as_slice(), key.public()].concat());
+    let certificate = issue_cert(&ca, "spiffe://stores/vault", "localhost");
+    let vault = Vault::start_with(Some((&address.to_string(), &certificate)));
+    let key = IssuerKey::ec("k1");
+    let public = STANDARD.encode([P256_SPKI_PREFIX.as_slice(), key.public()].concat());
     let pem = format!("-----BEGIN PUBLIC KEY-----\n{public}\n-----END PUBLIC KEY-----\n");
-    let audience = format!("https://localhost:{}", free.port());
-    vault.order("POST", "sys/auth/jwt", json!({"type": "jwt"}));
-    vault.order("POST", "auth/jwt/config", json!({"jwt_validation_pubkeys": [pem]}));
+    let audience = format!("https://localhost:{}", address.port());
+    vault.admin_request("POST", "sys/auth/jwt", json!({"type": "jwt"}));
+    vault.admin_request("POST", "auth/jwt/config", json!({"jwt_validation_pubkeys": [pem]}));
     let role = json!({
-        "role_type": "jwt", "user_claim": "sub", "bound_subject": OURS, "bound_audiences": [audience],
+        "role_type": "jwt", "user_claim": "sub", "bound_subject": SUPERVISOR_ID, "bound_audiences": [audience],
         "token_policies": ["nova"], "token_ttl": "4s",
     });
-    vault.order("POST", "auth/jwt/role/node", role);
-    vault.put("t/x/pay-key", json!({"value": "s3cr3t"}));
+    vault.admin_request("POST", "auth/jwt/role/node", role);
+    vault.put_secret("t/x/pay-key", json!({"value": "s3cr3t"}));
 
     let endpoints = Arc::new(EndpointTable::default());
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
     endpoints.insert(&Endpoint::new(x.clone()));
     let certificates = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
-    let identity: Arc<dyn IdentitySource> = Arc::new(Tokens { certificates, key, is_broken: AtomicBool::new(true) });
+    let identity: Arc<dyn IdentitySource> = Arc::new(JwtSource { certificates, key, panic_once: AtomicBool::new(true) });
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("ca.pem"), ca.certificate_pem()).expect("written");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-    let follow = |role: &str| {
-        let reach = Reach::Tls { host: "localhost".to_owned(), port: free.port() };
+    let start_refresh = |role: &str| {
+        let transport = ServiceTransport::Tls { host: "localhost".to_owned(), port: address.port() };
         let config = VaultConfig {
-            url: BundleUrl { reach, authority: format!("localhost:{}", free.port()), path: "/".to_owned() },
+            url: ServiceUrl { transport, authority: format!("localhost:{}", address.port()), path: "/".to_owned() },
             uid: None,
             ca: Some(dir.path().join("ca.pem")),
             path: "secret/data/nova/{tenant}/{workload}/{name}".to_owned(),
@@ -106,33 +106,33 @@ fn the_supervisor_logs_in_with_its_own_svid_and_again_before_its_token_ends_or_a
         };
         let credentials =
             Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).expect("nothing is read yet"));
-        runtime.spawn(Arc::clone(&credentials).follow(Arc::clone(&endpoints), Arc::clone(&identity)));
+        runtime.spawn(Arc::clone(&credentials).run_refresh(Arc::clone(&endpoints), Arc::clone(&identity)));
         credentials
     };
 
-    let credentials = follow("node");
-    until("the value is there", || credentials.get(&x.workload, "pay-key").is_ok());
-    let logins = || vault.asked().get("auth/jwt/login").copied().unwrap_or_default();
-    until("it logs in again and again", || logins() >= 3);
-    until("nothing is wrong", || !credentials.warnings(SystemTime::now()).iter().any(|told| told.contains("store")));
-    let other = follow("nobody");
-    until("a login that is refused is told, with what the store says", || {
+    let credentials = start_refresh("node");
+    wait_until("the value is there", || credentials.get(&x.workload, "pay-key").is_ok());
+    let logins = || vault.request_counts().get("auth/jwt/login").copied().unwrap_or_default();
+    wait_until("it logs in again and again", || logins() >= 3);
+    wait_until("nothing is wrong", || !credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("store")));
+    let rejected = start_refresh("nobody");
+    wait_until("a login that is refused is told, with what the store says", || {
         let parts = ["bound_audiences", "role \"nobody\" could not be found"];
-        other.warnings(SystemTime::now()).iter().any(|told| parts.iter().all(|part| told.contains(part)))
+        rejected.warnings(SystemTime::now()).iter().any(|warning| parts.iter().all(|part| warning.contains(part)))
     });
 }
 
 #[tokio::test]
-async fn no_token_is_sent_to_a_socket_that_somebody_else_serves() {
+async fn sends_no_token_to_untrusted_socket() {
     let (dir, shared) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let (token, socket) = (dir.path().join("token"), shared.path().join("vault.sock"));
     std::fs::write(&token, "hvs.s3cr3t").expect("written");
     set_permissions(&token, Permissions::from_mode(0o600)).expect("ours");
     set_permissions(shared.path(), Permissions::from_mode(0o777)).expect("ours");
-    let (listener, expected) = foreign_socket(&socket);
+    let (listener, vault_uid) = foreign_socket(&socket);
     let config = VaultConfig {
-        url: BundleUrl { reach: Reach::Unix(socket), authority: "localhost".to_owned(), path: "/".to_owned() },
-        uid: Some(expected),
+        url: ServiceUrl { transport: ServiceTransport::Unix(socket), authority: "localhost".to_owned(), path: "/".to_owned() },
+        uid: Some(vault_uid),
         ca: None,
         path: "secret/data/nova/{tenant}/{workload}/{name}".to_owned(),
         login: VaultLogin::Token(token),
@@ -141,13 +141,13 @@ async fn no_token_is_sent_to_a_socket_that_somebody_else_serves() {
     };
     let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).expect("nothing is read yet"));
     let identity = Arc::new(DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab"));
-    let following = tokio::spawn(Arc::clone(&credentials).follow(Arc::new(EndpointTable::default()), identity));
-    let (mut stream, _) = timeout(PATIENCE, listener.accept()).await.expect("it calls").expect("a connection");
+    let refresh_task = tokio::spawn(Arc::clone(&credentials).run_refresh(Arc::new(EndpointTable::default()), identity));
+    let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.expect("it calls").expect("a connection");
     let mut sent = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut sent)).await.expect("it hangs up").expect("an end");
+    timeout(TIMEOUT, stream.read_to_end(&mut sent)).await.expect("it hangs up").expect("an end");
     assert_eq!(sent, b"", "a stranger gets nothing");
-    until("the operator is told", || {
-        credentials.warnings(SystemTime::now()).iter().any(|told| told.contains("set [credentials] vault_uid"))
+    wait_until("the operator is told", || {
+        credentials.warnings(SystemTime::now()).iter().any(|warning| warning.contains("set [credentials] vault_uid"))
     });
-    following.abort();
+    refresh_task.abort();
 }

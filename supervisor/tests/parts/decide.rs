@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nova_engine::input::{Direction, Input};
-use nova_supervisor::audit::{AuditSink, Kind, Record};
+use nova_supervisor::audit::{AuditSink, RecordKind, Record};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::config::{AuditConfig, Mode, NodeConfig};
-use nova_supervisor::policy::bundles::Outcome;
+use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor::reason::Reason;
-use nova_testkit::bundles::{NODE, Node, ONLY_A, X_READS_A, now};
+use nova_testkit::bundles::{NODE, BundleFixture, ONLY_A, X_READS_A, now};
 use nova_testkit::endpoint::spec;
-use nova_testkit::until;
+use nova_testkit::wait_until;
 
 /// Decides with what is active on `node`, and writes into the log `file`.
-pub(crate) fn decider(node: &Node, file: &Path) -> (Decider, Arc<AuditSink>) {
+pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<AuditSink>) {
     let audit = AuditConfig {
         file: file.to_owned(),
         required: true,
@@ -37,35 +37,35 @@ pub(crate) fn decider(node: &Node, file: &Path) -> (Decider, Arc<AuditSink>) {
 }
 
 /// x reads an order of service-a.
-fn ask(decider: &Decider, sink: &Arc<AuditSink>) -> Result<Permit, Reason> {
+fn decide_request(decider: &Decider, sink: &Arc<AuditSink>) -> Result<Permit, Reason> {
     let input: Input = serde_json::from_str(X_READS_A).expect("an input");
-    let mut record = Record::open(sink, Kind::Request, Direction::Egress, &Arc::new(spec("x", "dev.invalid")));
+    let mut record = Record::open(sink, RecordKind::Request, Direction::Egress, &Arc::new(spec("x", "dev.invalid")));
     decider.decide(input, &mut record)
 }
 
 #[test]
-fn nothing_is_granted_while_nobody_can_write_it_down() {
-    let node = Node::start();
-    assert_eq!(node.feed().offer(&node.bundle(1, ONLY_A), now()), Outcome::Activated(1));
+fn denies_while_audit_log_is_unwritable() {
+    let node = BundleFixture::start();
+    assert_eq!(node.feed().offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
     let logs = node.dir.path().join("logs");
     fs::create_dir(&logs).expect("a folder");
-    let (decider, sink) = decider(&node, &logs.join("audit.jsonl"));
-    assert!(ask(&decider, &sink).is_ok());
+    let (decider, sink) = new_decider(&node, &logs.join("audit.jsonl"));
+    assert!(decide_request(&decider, &sink).is_ok());
     fs::remove_dir_all(&logs).expect("removed");
-    until("the log is missed", || !sink.is_writable());
-    assert_eq!(ask(&decider, &sink).err(), Some(Reason::AuditUnavailable));
+    wait_until("the log is missed", || !sink.is_writable());
+    assert_eq!(decide_request(&decider, &sink).err(), Some(Reason::AuditUnavailable));
 }
 
 #[test]
-fn a_permit_ends_with_the_rule_that_gave_it() {
-    let node = Node::start();
+fn revokes_permit_when_rule_is_removed() {
+    let node = BundleFixture::start();
     let feed = node.feed();
-    assert_eq!(feed.offer(&node.bundle(1, ONLY_A), now()), Outcome::Activated(1));
-    let (decider, sink) = decider(&node, &node.dir.path().join("audit.jsonl"));
-    let permit = ask(&decider, &sink).expect("granted");
-    assert_eq!(feed.offer(&node.bundle(2, ONLY_A), now()), Outcome::Activated(2));
+    assert_eq!(feed.offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
+    let (decider, sink) = new_decider(&node, &node.dir.path().join("audit.jsonl"));
+    let permit = decide_request(&decider, &sink).expect("granted");
+    assert_eq!(feed.offer(&node.bundle(2, ONLY_A), now()), FeedOutcome::Activated(2));
     assert!(decider.still_allows(&permit), "another bundle gives the same");
     let only_b = ONLY_A.replace("workload: service-a", "workload: b");
-    assert_eq!(feed.offer(&node.bundle(3, &only_b), now()), Outcome::Activated(3));
+    assert_eq!(feed.offer(&node.bundle(3, &only_b), now()), FeedOutcome::Activated(3));
     assert!(!decider.still_allows(&permit));
 }

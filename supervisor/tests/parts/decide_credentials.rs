@@ -6,15 +6,15 @@ use nova_engine::data::NodeData;
 use nova_engine::input::{Direction, Input};
 use nova_engine::path::CanonicalPath;
 use nova_model::host::Host;
-use nova_supervisor::audit::{Kind, Record};
+use nova_supervisor::audit::{RecordKind, Record};
 use nova_supervisor::endpoint::EndpointSpec;
-use nova_supervisor::policy::bundles::Outcome;
+use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor::reason::Reason;
-use nova_testkit::bundles::{NODE, Node, now};
+use nova_testkit::bundles::{NODE, BundleFixture, now};
 use nova_testkit::endpoint::spec;
 use serde_json::{Value, json};
 
-use crate::decide::decider;
+use crate::decide::new_decider;
 
 /// x may call pay.example with a credential. `hosts` are what its declaration lists.
 fn rules(hosts: &Value) -> NodeData {
@@ -31,65 +31,65 @@ fn rules(hosts: &Value) -> NodeData {
 }
 
 /// What the node says of x calling pay.example under these rules, and its audit line.
-fn decided(hosts: &Value) -> (Option<Reason>, Value) {
-    asked(&rules(hosts), get())
+fn decide_with_hosts(hosts: &Value) -> (Option<Reason>, Value) {
+    decide_with_rules(&rules(hosts), get_input())
 }
 
-fn get() -> Input {
+fn get_input() -> Input {
     let path = CanonicalPath::parse(b"/v1").expect("a path");
     Input::egress_request("x", &Host::parse("pay.example").expect("a host"), 443, "GET", &path)
 }
 
-fn asked(rules: &NodeData, input: Input) -> (Option<Reason>, Value) {
-    let node = Node::start();
+fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) {
+    let node = BundleFixture::start();
     let feed = node.feed();
-    assert_eq!(feed.offer(&node.signed(1, rules), now()), Outcome::Activated(1), "well signed, it is taken");
+    assert_eq!(feed.offer(&node.sign(1, rules), now()), FeedOutcome::Activated(1), "well signed, it is taken");
     let file = node.dir.path().join("audit.jsonl");
-    let (decider, sink) = decider(&node, &file);
+    let (decider, sink) = new_decider(&node, &file);
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
-    let mut record = Record::open(&sink, Kind::Request, Direction::Egress, &Arc::new(x));
-    let refused = decider.decide(input, &mut record).err();
+    let mut record = Record::open(&sink, RecordKind::Request, Direction::Egress, &Arc::new(x));
+    let denial = decider.decide(input, &mut record).err();
     drop(record);
     sink.flush();
     let line = std::fs::read_to_string(&file).expect("the log");
-    (refused, serde_json::from_str(line.trim()).expect("one line"))
+    (denial, serde_json::from_str(line.trim()).expect("one line"))
 }
 
 #[test]
-fn a_credential_goes_nowhere_that_its_declaration_does_not_list() {
+fn denies_credential_for_undeclared_host() {
     for hosts in [json!(["other.example"]), json!([]), json!(["*.example"]), json!(["example"])] {
-        let (refused, line) = decided(&hosts);
-        assert_eq!(refused, Some(Reason::CredentialUnavailable), "{hosts}");
-        assert_eq!((&line["verdict"], &line["detail"]), (&json!("deny"), &json!("credential_host")), "{hosts}: {line}");
-        assert_eq!((&line["rule"], &line["credential"]), (&json!("x-to-pay"), &json!("pay-key")), "{line}");
+        let (denial, record) = decide_with_hosts(&hosts);
+        assert_eq!(denial, Some(Reason::CredentialUnavailable), "{hosts}");
+        assert_eq!((&record["verdict"], &record["detail"]), (&json!("deny"), &json!("credential_host")), "{hosts}: {record}");
+        assert_eq!((&record["rule"], &record["credential"]), (&json!("x-to-pay"), &json!("pay-key")), "{record}");
     }
-    let (_, line) = decided(&json!(["other.example", "pay.example"]));
-    assert_eq!(line["detail"], "credential_missing", "where it may go, this is no reason against it: {line}");
+    let (_, record) = decide_with_hosts(&json!(["other.example", "pay.example"]));
+    assert_eq!(record["detail"], "credential_missing", "where it may go, this is no reason against it: {record}");
 }
 
 #[test]
-fn a_credential_goes_with_nothing_but_requests_over_tls() {
-    let good = rules(&json!(["pay.example"]));
+fn denies_credential_without_originated_tls() {
+    let valid = rules(&json!(["pay.example"]));
     let edited = |edit: fn(&mut Value)| {
-        let mut data = serde_json::to_value(&good).expect("JSON");
+        let mut data = serde_json::to_value(&valid).expect("JSON");
         edit(&mut data);
         serde_json::from_value::<NodeData>(data).expect("the data of a bundle")
     };
-    let tls = |tls: &str| {
-        let mut data = serde_json::to_value(&good).expect("JSON");
-        data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(tls);
+    let with_tls_mode = |with_tls_mode: &str| {
+        let mut data = serde_json::to_value(&valid).expect("JSON");
+        data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(with_tls_mode);
         serde_json::from_value::<NodeData>(data).expect("the data of a bundle")
     };
     let opaque = edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
-    let workload = edited(|data| data["targets"]["x"]["x-to-pay"] = json!([]));
+    let without_target = edited(|data| data["targets"]["x"]["x-to-pay"] = json!([]));
     for (rules, input) in [
-        (tls("none"), get()),
-        (tls("passthrough"), get()),
+        (with_tls_mode("none"), get_input()),
+        (with_tls_mode("passthrough"), get_input()),
         (opaque, Input::egress_opaque("x", &Host::parse("pay.example").expect("a host"), 443)),
-        (workload, get()),
+        (without_target, get_input()),
     ] {
-        let (refused, line) = asked(&rules, input);
-        assert_eq!(refused, Some(Reason::CredentialUnavailable), "{line}");
-        assert_eq!((&line["verdict"], &line["detail"]), (&json!("deny"), &json!("credential_plaintext")), "{line}");
+        let (denial, record) = decide_with_rules(&rules, input);
+        assert_eq!(denial, Some(Reason::CredentialUnavailable), "{record}");
+        assert_eq!((&record["verdict"], &record["detail"]), (&json!("deny"), &json!("credential_plaintext")), "{record}");
     }
 }

@@ -4,89 +4,89 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, Usage, identify};
-use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeFailure, PeerVerifier};
+use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, CertUsage, identify};
+use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeError, PeerVerifier};
 use rcgen::{CertificateParams, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::tls_names::{DAY, ask, soon, with_crls};
+use crate::tls_names::{DAY, authenticate, in_one_hour, with_crls};
 use crate::tls_peers::handshake_external;
-use crate::tls_support::{Ca, Credential, PARTNER, X, bundles, expired, set_validity, trust};
+use crate::tls_support::{Ca, Credential, PARTNER, WORKLOAD_X, bundles, expired, set_validity, trust};
 
 /// What anybody can make who knows `ca`, which is called `name`.
-fn junk(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static>>); 4] {
-    let namesakes = (0..16).map(|_| Ca::new(name).der());
+fn decoy_sets(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static>>); 4] {
+    let same_name = (0..16).map(|_| Ca::new(name).der());
     [
         ("a CA of the same name that has ended", vec![Ca::with(name, expired).der()]),
         ("the CA's own key, ended, by a stranger", vec![ca.cross_signed(name, &Ca::new("stranger"), expired)]),
         ("the CA's own key, ended, by a CA of the same name", vec![ca.cross_signed(name, &Ca::new(name), expired)]),
-        ("many CAs of the same name", namesakes.collect()),
+        ("many CAs of the same name", same_name.collect()),
     ]
 }
 
 #[tokio::test]
-async fn nothing_that_a_revoked_caller_sends_along_lets_it_in() {
+async fn decoys_do_not_mask_revocation() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    for (what, junk) in junk(&own, "own") {
-        let (mut bad, mut good) = (own.issue(X), own.issue(X));
+    for (case, decoys) in decoy_sets(&own, "own") {
+        let (mut revoked, mut valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
         // An older list that is still valid knows nothing of it.
-        let lists = [own.crl(&[], soon()), own.crl(&[&bad], soon())];
-        bad.chain.extend(junk.clone());
-        good.chain.extend(junk);
-        let bundles = || with_crls(&own, &partner, &lists, DAY);
-        assert_eq!(ask(&own, bundles(), bad).await, Err(HandshakeFailure::PeerRevoked), "{what}");
-        assert!(ask(&own, bundles(), good).await.is_ok(), "{what}");
+        let crls = [own.crl(&[], in_one_hour()), own.crl(&[&revoked], in_one_hour())];
+        revoked.chain.extend(decoys.clone());
+        valid.chain.extend(decoys);
+        let bundles = || with_crls(&own, &partner, &crls, DAY);
+        assert_eq!(authenticate(&own, bundles(), revoked).await, Err(HandshakeError::PeerRevoked), "{case}");
+        assert!(authenticate(&own, bundles(), valid).await.is_ok(), "{case}");
     }
 }
 
 #[test]
-fn nothing_that_a_peer_has_sent_along_keeps_it_connected() {
+fn decoys_do_not_defeat_reverification() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    for (what, junk) in junk(&own, "own") {
-        let mut peer = own.issue(X);
-        let list = own.crl(&[&peer], soon());
-        peer.chain.extend(junk);
+    for (case, decoys) in decoy_sets(&own, "own") {
+        let mut peer = own.issue(WORKLOAD_X);
+        let crl = own.crl(&[&peer], in_one_hour());
+        peer.chain.extend(decoys);
         let trust = trust(&own, &[("partner-ca", &partner)]);
-        let (leaf, others) = peer.chain.split_first().expect("a leaf");
-        let caller = identify(leaf, others, &trust.load_full(), Usage::Client, UnixTime::now()).expect("a workload");
-        let callee = Callee::identified(&peer.chain, &trust).expect("a workload");
+        let (leaf, intermediates) = peer.chain.split_first().expect("a leaf");
+        let caller = identify(leaf, intermediates, &trust.load_full(), CertUsage::Client, UnixTime::now()).expect("a workload");
+        let callee = Callee::from_chain(&peer.chain, &trust).expect("a workload");
         let verifier = PeerVerifier::new(Arc::clone(&trust));
-        let now = || (verifier.confirm(&caller), callee.is_distrusted());
-        assert_eq!(now(), (Ok(()), false), "{what}");
-        trust.store(Arc::new(with_crls(&own, &partner, &[list], DAY)));
-        assert_eq!(now(), (Err(HandshakeFailure::PeerRevoked), true), "{what}");
+        let status = || (verifier.reverify(&caller), callee.is_distrusted());
+        assert_eq!(status(), (Ok(()), false), "{case}");
+        trust.store(Arc::new(with_crls(&own, &partner, &[crl], DAY)));
+        assert_eq!(status(), (Err(HandshakeError::PeerRevoked), true), "{case}");
         // Another CA of that name in its place.
         trust.store(Arc::new(bundles(&Ca::new("own"), &[])));
-        assert_eq!(now(), (Err(HandshakeFailure::UnknownIssuer), true), "{what}");
+        assert_eq!(status(), (Err(HandshakeError::UnknownIssuer), true), "{case}");
     }
 }
 
 #[test]
-fn a_connected_peer_outlives_the_cas_above_it_and_not_the_trust_in_them() {
+fn reverify_checks_trust_but_not_ca_expiry() {
     let own = Ca::new("own");
     let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
-    let middle = own.intermediate("middle", |params| set_validity(params, now - 60 * minute, now - 15 * minute));
-    let leaf = middle.issue(X);
-    let at = (now - 30 * minute).duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+    let intermediate = own.intermediate("middle", |params| set_validity(params, now - 60 * minute, now - 15 * minute));
+    let leaf = intermediate.issue(WORKLOAD_X);
+    let handshake_time = (now - 30 * minute).duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
     let trust = trust(&own, &[]);
     let verifier = PeerVerifier::new(Arc::clone(&trust));
-    let at = UnixTime::since_unix_epoch(at);
-    let peer = identify(&leaf.chain[0], &[middle.der()], &trust.load_full(), Usage::Client, at).expect("somebody then");
-    assert_eq!(verifier.confirm(&peer), Ok(()));
+    let handshake_time = UnixTime::since_unix_epoch(handshake_time);
+    let peer = identify(&leaf.chain[0], &[intermediate.der()], &trust.load_full(), CertUsage::Client, handshake_time).expect("somebody then");
+    assert_eq!(verifier.reverify(&peer), Ok(()));
     // The root has ended as well, or was renewed since.
-    for (from, to) in [(now - 60 * minute, now - 15 * minute), (now - 15 * minute, now + 60 * minute)] {
-        let root = own.cross_signed("own", &own, |params| set_validity(params, from, to));
+    for (not_before, not_after) in [(now - 60 * minute, now - 15 * minute), (now - 15 * minute, now + 60 * minute)] {
+        let root = own.cross_signed("own", &own, |params| set_validity(params, not_before, not_after));
         let roots = RootSet::from_der("test", vec![root]).expect("a CA");
         let domain = TrustDomain::new("nova.test").expect("a domain");
         trust.store(Arc::new(TrustBundles::new(domain, Arc::new(roots))));
-        assert_eq!(verifier.confirm(&peer), Ok(()));
+        assert_eq!(verifier.reverify(&peer), Ok(()));
     }
     trust.store(Arc::new(bundles(&Ca::new("own"), &[])));
-    assert_eq!(verifier.confirm(&peer), Err(HandshakeFailure::UnknownIssuer));
+    assert_eq!(verifier.reverify(&peer), Err(HandshakeError::UnknownIssuer));
 }
 
 /// A certificate two CAs below `root`, and their chain in the middle of others: all CAs are called `ca`, as with nested servers of SPIRE.
-fn crowded(root: &Ca, id: &str) -> Credential {
+fn issue_with_decoys(root: &Ca, id: &str) -> Credential {
     let with_key_id = |params: &mut CertificateParams| params.use_authority_key_identifier_extension = true;
     let upper = root.intermediate("ca", with_key_id);
     let lower = upper.intermediate("ca", with_key_id);
@@ -94,104 +94,104 @@ fn crowded(root: &Ca, id: &str) -> Credential {
         with_key_id(params);
         params.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().expect("ASCII")));
     });
-    let crowd = |count| (0..count).map(|_| Ca::with("ca", with_key_id).der());
-    leaf.chain.extend(crowd(7).chain([upper.der()]).chain(crowd(6)).chain([lower.der(), root.der()]));
+    let decoys = |count| (0..count).map(|_| Ca::with("ca", with_key_id).der());
+    leaf.chain.extend(decoys(7).chain([upper.der()]).chain(decoys(6)).chain([lower.der(), root.der()]));
     leaf
 }
 
 #[tokio::test]
-async fn an_honest_chain_is_found_in_a_crowd_of_cas_with_its_cas_name() {
+async fn finds_path_among_same_name_cas() {
     let (own, partner) = (Ca::new("ca"), Ca::new("ca"));
     let trusted = || bundles(&own, &[("another-ca", &Ca::new("ca")), ("partner-ca", &partner)]);
-    assert_eq!(ask(&own, trusted(), crowded(&own, X)).await.expect("a workload").ca, None);
-    let peer = ask(&own, trusted(), crowded(&partner, PARTNER)).await.expect("a partner");
+    assert_eq!(authenticate(&own, trusted(), issue_with_decoys(&own, WORKLOAD_X)).await.expect("a workload").ca, None);
+    let peer = authenticate(&own, trusted(), issue_with_decoys(&partner, PARTNER)).await.expect("a partner");
     assert_eq!(peer.ca.as_deref(), Some("partner-ca"));
-    assert_eq!(handshake_external(&ExternalRoots::Custom(own.roots()), crowded(&own, X)).await, Ok(()));
+    assert_eq!(handshake_external(&ExternalRoots::Custom(own.roots()), issue_with_decoys(&own, WORKLOAD_X)).await, Ok(()));
 }
 
 #[tokio::test]
-async fn an_honest_chain_is_found_among_all_certificates_that_its_cas_ever_had() {
+async fn finds_path_among_cross_certificates() {
     let (old, new) = (Ca::new("old root"), Ca::new("new root"));
-    let middle = old.intermediate("middle", |_| {});
-    let above = [
-        middle.cross_signed("middle", &new, expired),
-        middle.der(),
-        middle.cross_signed("middle", &new, |_| {}),
+    let intermediate = old.intermediate("middle", |_| {});
+    let ca_certs = [
+        intermediate.cross_signed("middle", &new, expired),
+        intermediate.der(),
+        intermediate.cross_signed("middle", &new, |_| {}),
         old.der(),
         new.der(),
         old.cross_signed("old root", &new, expired),
         new.cross_signed("new root", &old, |_| {}),
     ];
     for root in [&old, &new] {
-        for turned in [false, true] {
-            let (mut workload, mut partner, mut above) = (middle.issue(X), middle.issue(PARTNER), above.to_vec());
-            if turned {
-                above.reverse();
+        for reversed in [false, true] {
+            let (mut workload, mut partner, mut ca_certs) = (intermediate.issue(WORKLOAD_X), intermediate.issue(PARTNER), ca_certs.to_vec());
+            if reversed {
+                ca_certs.reverse();
             }
-            workload.chain.extend(above.clone());
-            partner.chain.extend(above);
-            assert!(ask(root, bundles(root, &[]), workload).await.is_ok());
+            workload.chain.extend(ca_certs.clone());
+            partner.chain.extend(ca_certs);
+            assert!(authenticate(root, bundles(root, &[]), workload).await.is_ok());
             let other = Ca::new("own");
-            assert!(ask(&other, bundles(&other, &[("partner-ca", root)]), partner).await.is_ok());
+            assert!(authenticate(&other, bundles(&other, &[("partner-ca", root)]), partner).await.is_ok());
         }
     }
 }
 
 #[tokio::test]
-async fn a_peer_below_two_external_cas_is_one_of_the_first_by_name() {
+async fn picks_first_external_ca_by_name() {
     let (own, root) = (Ca::new("own"), Ca::new("root"));
     let issuing = root.intermediate("issuing", |_| {});
     for cas in [[("corp", &root), ("partner", &issuing)], [("corp", &issuing), ("partner", &root)]] {
         let mut partner = issuing.issue(PARTNER);
         partner.chain.push(issuing.der());
-        let peer = ask(&own, bundles(&own, &cas), partner).await.expect("a partner");
+        let peer = authenticate(&own, bundles(&own, &cas), partner).await.expect("a partner");
         assert_eq!(peer.ca.as_deref(), Some("corp"));
     }
 }
 
 #[tokio::test]
-async fn a_search_among_the_cas_of_a_stranger_is_given_up() {
+async fn bounds_path_search() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
     let trusted = || bundles(&own, &[("partner-ca", &partner)]);
     // Sixteen of one name have more orders than anybody can try.
-    let stranger = Ca::new("stranger");
-    let mut one_name = stranger.issue(X);
-    one_name.chain.extend((0..16).map(|_| Ca::new("stranger").der()));
-    assert_eq!(ask(&own, trusted(), one_name).await, Err(HandshakeFailure::UnknownIssuer));
+    let untrusted = Ca::new("stranger");
+    let mut same_name = untrusted.issue(WORKLOAD_X);
+    same_name.chain.extend((0..16).map(|_| Ca::new("stranger").der()));
+    assert_eq!(authenticate(&own, trusted(), same_name).await, Err(HandshakeError::UnknownIssuer));
     // Three certificates each for four CAs, one above the other, make 81 ways. The last one has our root's name.
-    let tower = || {
-        let cas: Vec<_> = (0..4).map(|floor| (format!("floor {floor}"), Ca::new(&format!("floor {floor}")))).collect();
+    let layered_chain = || {
+        let cas: Vec<_> = (0..4).map(|level| (format!("floor {level}"), Ca::new(&format!("floor {level}")))).collect();
         let top = Ca::new("own");
-        let above = cas.iter().skip(1).map(|(_, ca)| ca).chain([&top]);
-        let thrice = |((name, ca), above): (&(String, Ca), &Ca)| [(); 3].map(|()| ca.cross_signed(name, above, |_| {}));
-        let mut leaf = cas[0].1.issue(X);
-        leaf.chain.extend(cas.iter().zip(above).flat_map(thrice));
+        let issuers = cas.iter().skip(1).map(|(_, ca)| ca).chain([&top]);
+        let cross_sign_thrice = |((name, ca), issuer): (&(String, Ca), &Ca)| [(); 3].map(|()| ca.cross_signed(name, issuer, |_| {}));
+        let mut leaf = cas[0].1.issue(WORKLOAD_X);
+        leaf.chain.extend(cas.iter().zip(issuers).flat_map(cross_sign_thrice));
         leaf
     };
-    assert_eq!(ask(&own, trusted(), tower()).await, Err(HandshakeFailure::UnknownIssuer));
-    let outside = handshake_external(&ExternalRoots::Custom(own.roots()), tower()).await;
-    assert_eq!(outside, Err(HandshakeFailure::UnknownIssuer));
+    assert_eq!(authenticate(&own, trusted(), layered_chain()).await, Err(HandshakeError::UnknownIssuer));
+    let external = handshake_external(&ExternalRoots::Custom(own.roots()), layered_chain()).await;
+    assert_eq!(external, Err(HandshakeError::UnknownIssuer));
 }
 
 #[tokio::test]
 async fn gives_up_after_a_few_bad_signatures() {
     let (own, forger) = (Ca::new("own"), Ca::new("own"));
-    let middle = own.intermediate("middle", |_| {});
+    let intermediate = own.intermediate("middle", |_| {});
     // The valid intermediate comes last, so the verdict shows whether every forgery before it was checked.
-    for (forgeries, expected) in [(5, Ok(())), (6, Err(HandshakeFailure::UnknownIssuer))] {
-        let mut peer = middle.issue(X);
-        peer.chain.extend((0..forgeries).map(|_| forger.intermediate("middle", |_| {}).der()).chain([middle.der()]));
-        assert_eq!(ask(&own, bundles(&own, &[]), peer).await.map(drop), expected, "{forgeries}");
+    for (forgeries, expected) in [(5, Ok(())), (6, Err(HandshakeError::UnknownIssuer))] {
+        let mut peer = intermediate.issue(WORKLOAD_X);
+        peer.chain.extend((0..forgeries).map(|_| forger.intermediate("middle", |_| {}).der()).chain([intermediate.der()]));
+        assert_eq!(authenticate(&own, bundles(&own, &[]), peer).await.map(drop), expected, "{forgeries}");
     }
 }
 
 #[tokio::test]
-async fn ignores_decoys_that_no_root_has_issued() {
+async fn ignores_self_signed_decoys() {
     let own = Ca::new("own");
-    let middle = own.intermediate("middle", |_| {});
+    let intermediate = own.intermediate("middle", |_| {});
     for name in ["own", "middle"] {
-        let mut peer = middle.issue(X);
-        peer.chain.extend((0..15).map(|_| Ca::new(name).der()).chain([middle.der()]));
-        assert!(ask(&own, bundles(&own, &[]), peer).await.is_ok(), "{name}");
+        let mut peer = intermediate.issue(WORKLOAD_X);
+        peer.chain.extend((0..15).map(|_| Ca::new(name).der()).chain([intermediate.der()]));
+        assert!(authenticate(&own, bundles(&own, &[]), peer).await.is_ok(), "{name}");
     }
 }

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nova_supervisor::identity::RootSet;
-use nova_supervisor::tls::{ExternalRoots, HandshakeFailure};
+use nova_supervisor::tls::{ExternalRoots, HandshakeError};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
     KeyUsagePurpose, NameConstraints,
 };
 
-use crate::tls_names::{DAY, ask, named, naming, soon, with_crls};
+use crate::tls_names::{DAY, authenticate, issue_named, bundles_with_named_peers, in_one_hour, with_crls};
 use crate::tls_peers::handshake_external;
-use crate::tls_support::{Ca, Credential, PARTNER, X, bundles, expired, uri};
+use crate::tls_support::{Ca, Credential, PARTNER, WORKLOAD_X, bundles, expired, uri};
 
-const VIOLATION: Result<(), HandshakeFailure> = Err(HandshakeFailure::CaConstraint);
+const VIOLATION: Result<(), HandshakeError> = Err(HandshakeError::CaConstraint);
 
 fn team_only(params: &mut CertificateParams) {
     let permitted_subtrees = vec![GeneralSubtree::DnsName("team.example.com".to_owned())];
@@ -34,15 +34,15 @@ fn critical(oid: &[u64], der: Vec<u8>) -> CustomExtension {
     extension
 }
 
-fn with(mut leaf: Credential, cas: &[&Ca]) -> Credential {
+fn with_chain(mut leaf: Credential, cas: &[&Ca]) -> Credential {
     leaf.chain.extend(cas.iter().map(|ca| ca.der()));
     leaf
 }
 
 /// Verifies a client whose external CA is `root`.
-async fn verify(root: &Ca, peer: Credential) -> Result<(), HandshakeFailure> {
+async fn verify(root: &Ca, peer: Credential) -> Result<(), HandshakeError> {
     let own = Ca::new("own");
-    ask(&own, naming(&own, root), peer).await.map(drop)
+    authenticate(&own, bundles_with_named_peers(&own, root), peer).await.map(drop)
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn enforces_uri_constraints() {
         let root = Ca::new("root");
         let upper = root.intermediate("upper", uri_constraint(list, host));
         let lower = upper.intermediate("lower", |_| {});
-        let peer = with(lower.issue(PARTNER), &[&lower, &upper]);
+        let peer = with_chain(lower.issue(PARTNER), &[&lower, &upper]);
         assert_eq!(verify(&root, peer).await, expected, "intermediate: {list} {host}");
     }
 }
@@ -69,22 +69,22 @@ async fn enforces_uri_constraints() {
 async fn accepts_own_svid_under_uri_constraint() {
     let own = Ca::with("own", uri_constraint(0, "nova.test"));
     let spire = own.intermediate("spire", |params| params.subject_alt_names = vec![uri("spiffe://nova.test")]);
-    assert!(ask(&own, bundles(&own, &[]), with(spire.issue(X), &[&spire])).await.is_ok());
+    assert!(authenticate(&own, bundles(&own, &[]), with_chain(spire.issue(WORKLOAD_X), &[&spire])).await.is_ok());
 }
 
 #[tokio::test]
 async fn dns_constraints_apply_to_common_name() {
     let (own, root) = (Ca::new("own"), Ca::new("root"));
     let team = root.intermediate("team", team_only);
-    let peer = |dns, cn| with(named(&team, dns, cn), &[&team]);
+    let peer = |dns, cn| with_chain(issue_named(&team, dns, cn), &[&team]);
     assert_eq!(verify(&root, peer(&["admin.example.com"], "a.team.example.com")).await, VIOLATION);
     for cn in ["admin.example.com", "admin", "Jane Doe", "admin.example.com/.team.example.com"] {
         assert_eq!(verify(&root, peer(&[], cn)).await, VIOLATION, "{cn}");
-        let identity = ask(&own, naming(&own, &root), peer(&["a.team.example.com"], cn)).await.expect("its DNS name");
+        let identity = authenticate(&own, bundles_with_named_peers(&own, &root), peer(&["a.team.example.com"], cn)).await.expect("its DNS name");
         let names = identity.names.expect("names");
         assert_eq!((names.dns.len(), &names.cn, &names.subject), (1, &None, &None), "{cn}");
     }
-    let identity = ask(&own, naming(&own, &root), peer(&[], "a.team.example.com")).await.expect("permitted");
+    let identity = authenticate(&own, bundles_with_named_peers(&own, &root), peer(&[], "a.team.example.com")).await.expect("permitted");
     assert_eq!(identity.label(), "cn:a.team.example.com");
 }
 
@@ -95,7 +95,7 @@ async fn dns_exclusions_apply_to_common_name() {
         params.name_constraints = Some(NameConstraints { permitted_subtrees: vec![], excluded_subtrees });
     });
     for (cn, expected) in [("Admin.example.com", VIOLATION), ("admin.example.com.", VIOLATION), ("J. Doe", Ok(()))] {
-        assert_eq!(verify(&root, named(&root, &[], cn)).await, expected, "{cn}");
+        assert_eq!(verify(&root, issue_named(&root, &[], cn)).await, expected, "{cn}");
     }
 }
 
@@ -103,46 +103,46 @@ async fn dns_exclusions_apply_to_common_name() {
 async fn enforces_path_length() {
     let limit =
         |length| move |params: &mut CertificateParams| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(length));
-    for (of_root, of_upper, expected) in [(2, 1, Ok(())), (1, 1, VIOLATION), (2, 0, VIOLATION)] {
-        let root = Ca::with("root", limit(of_root));
-        let upper = root.intermediate("upper", limit(of_upper));
+    for (root_limit, upper_limit, expected) in [(2, 1, Ok(())), (1, 1, VIOLATION), (2, 0, VIOLATION)] {
+        let root = Ca::with("root", limit(root_limit));
+        let upper = root.intermediate("upper", limit(upper_limit));
         let lower = upper.intermediate("lower", |_| {});
-        let peer = || with(named(&lower, &["api.stripe.com"], "api"), &[&lower, &upper]);
-        assert_eq!(verify(&root, peer()).await, expected, "{of_root} {of_upper}");
+        let peer = || with_chain(issue_named(&lower, &["api.stripe.com"], "api"), &[&lower, &upper]);
+        assert_eq!(verify(&root, peer()).await, expected, "{root_limit} {upper_limit}");
         assert_eq!(handshake_external(&ExternalRoots::Custom(root.roots()), peer()).await, expected);
     }
     let root = Ca::with("root", limit(0));
     let next_key = root.intermediate("root", |_| {});
-    assert_eq!(verify(&root, with(next_key.issue(PARTNER), &[&next_key])).await, Ok(()), "self-issued");
+    assert_eq!(verify(&root, with_chain(next_key.issue(PARTNER), &[&next_key])).await, Ok(()), "self-issued");
 }
 
 #[tokio::test]
-async fn expired_root_does_not_lift_constraints_of_its_renewal() {
+async fn expired_root_does_not_lift_constraints() {
     let (own, renewed) = (Ca::new("own"), Ca::with("root", team_only));
     let old = renewed.cross_signed("root", &renewed, expired);
     let roots = Arc::new(RootSet::from_der("test", vec![old, renewed.der()]).expect("CAs"));
-    let trusted = naming(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
+    let trusted = bundles_with_named_peers(&own, &renewed).with_external(BTreeMap::from([("partner-ca".to_owned(), roots)]));
     let trusted = trusted.expect("one CA");
     for (name, expected) in [("a.team.example.com", Ok(())), ("admin.example.com", VIOLATION)] {
-        assert_eq!(ask(&own, trusted.clone(), named(&renewed, &[name], name)).await.map(drop), expected);
+        assert_eq!(authenticate(&own, trusted.clone(), issue_named(&renewed, &[name], name)).await.map(drop), expected);
     }
 }
 
 #[tokio::test]
 async fn enforces_extensions_of_roots_and_intermediates() {
     let cases: [(fn(&mut CertificateParams), _); 2] = [
-        (|params| params.custom_extensions.push(critical(&[1, 2, 3], vec![5, 0])), HandshakeFailure::PeerUntrusted),
+        (|params| params.custom_extensions.push(critical(&[1, 2, 3], vec![5, 0])), HandshakeError::PeerUntrusted),
         (
             |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
-            HandshakeFailure::ExtendedKeyUsage,
+            HandshakeError::ExtendedKeyUsage,
         ),
     ];
     for (restrict, failure) in cases {
         let root = Ca::with("root", restrict);
         assert_eq!(verify(&root, root.issue(PARTNER)).await, Err(failure));
         let root = Ca::new("root");
-        let middle = root.intermediate("middle", restrict);
-        assert_eq!(verify(&root, with(middle.issue(PARTNER), &[&middle])).await, Err(failure));
+        let intermediate = root.intermediate("middle", restrict);
+        assert_eq!(verify(&root, with_chain(intermediate.issue(PARTNER), &[&intermediate])).await, Err(failure));
     }
 }
 
@@ -151,13 +151,13 @@ async fn rejects_crl_of_root_without_crl_sign() {
     let (own, signer) = (Ca::new("own"), Ca::new("root"));
     let root = signer.cross_signed("root", &signer, |params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign]);
     let roots = Arc::new(RootSet::from_der("test", vec![root]).expect("a CA"));
-    let trusted = with_crls(&own, &signer, &[signer.crl(&[], soon())], DAY);
+    let trusted = with_crls(&own, &signer, &[signer.crl(&[], in_one_hour())], DAY);
     let trusted = trusted.with_external(BTreeMap::from([("partner-ca".to_owned(), roots)])).expect("one CA");
-    assert_eq!(ask(&own, trusted, signer.issue(PARTNER)).await, Err(HandshakeFailure::RevocationUnknown));
+    assert_eq!(authenticate(&own, trusted, signer.issue(PARTNER)).await, Err(HandshakeError::RevocationUnknown));
 }
 
 #[tokio::test]
-async fn accepts_root_policy_extensions_unless_explicit_policy_is_required() {
+async fn rejects_only_require_explicit_policy() {
     // inhibitAnyPolicy, then policyConstraints with inhibitPolicyMapping and with requireExplicitPolicy.
     for (id, der, is_accepted) in
         [(54, vec![2, 1, 0], true), (36, vec![0x30, 3, 0x81, 1, 0], true), (36, vec![0x30, 3, 0x80, 1, 0], false)]

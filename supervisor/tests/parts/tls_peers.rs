@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{RootSet, Usage, identify};
+use nova_supervisor::identity::{RootSet, CertUsage, identify};
 use nova_supervisor::reason::Reason;
-use nova_supervisor::tls::{ExternalRoots, HandshakeFailure, SvidCell, Versions, client_config_for_external, quickack};
+use nova_supervisor::tls::{ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::AsyncReadExt;
 
 use crate::tls_support::{
-    Ca, Credential, PARTNER, SERVICE_A, Server, X, bundles, connect, expired, id, raw_client, set_validity, trust, uri,
+    Ca, Credential, PARTNER, SERVICE_A, MtlsServer, WORKLOAD_X, bundles, connect, expired, id, raw_client, set_validity, trust, uri,
     workload_client,
 };
 
 /// What the server says to a client with `credential`, when it believes `own` and `partner-ca`.
-async fn refusal_of(own: &Ca, partner: &Ca, credential: Option<Credential>) -> HandshakeFailure {
+async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<Credential>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
-    let outcome = connect(&Server::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
+    let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
     let client = outcome.client.expect_err("the client must not get a byte");
-    assert_eq!(client, HandshakeFailure::RefusedByPeer);
+    assert_eq!(client, HandshakeError::RejectedByPeer);
     outcome.server.expect_err("the server must refuse")
 }
 
@@ -29,69 +29,69 @@ fn two_cas() -> (Ca, Ca) {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
+async fn rejects_missing_client_certificate() {
     let (own, partner) = two_cas();
-    assert_eq!(refusal_of(&own, &partner, None).await, HandshakeFailure::NoClientCert);
+    assert_eq!(rejection_for(&own, &partner, None).await, HandshakeError::NoClientCert);
 }
 
 #[tokio::test]
-async fn a_certificate_of_an_unknown_ca_is_refused_for_any_id() {
+async fn rejects_unknown_issuer() {
     let (own, partner) = two_cas();
-    for claimed in [X, PARTNER] {
-        let stranger = Ca::new("stranger").issue(claimed);
-        assert_eq!(refusal_of(&own, &partner, Some(stranger)).await, HandshakeFailure::UnknownIssuer, "{claimed}");
+    for claimed in [WORKLOAD_X, PARTNER] {
+        let untrusted = Ca::new("stranger").issue(claimed);
+        assert_eq!(rejection_for(&own, &partner, Some(untrusted)).await, HandshakeError::UnknownIssuer, "{claimed}");
     }
 }
 
 #[tokio::test]
-async fn a_ca_of_the_same_name_is_another_ca() {
+async fn rejects_impostor_ca_with_same_name() {
     let (own, partner) = two_cas();
-    let stranger = Ca::new("own").issue(X);
-    assert_eq!(refusal_of(&own, &partner, Some(stranger)).await, HandshakeFailure::UnknownIssuer);
+    let untrusted = Ca::new("own").issue(WORKLOAD_X);
+    assert_eq!(rejection_for(&own, &partner, Some(untrusted)).await, HandshakeError::UnknownIssuer);
 }
 
 #[tokio::test]
-async fn a_partner_ca_that_signs_one_of_our_ids_is_refused() {
+async fn rejects_local_id_from_partner_ca() {
     let (own, partner) = two_cas();
-    assert_eq!(refusal_of(&own, &partner, Some(partner.issue(X))).await, HandshakeFailure::OwnDomainFromForeignCa);
+    assert_eq!(rejection_for(&own, &partner, Some(partner.issue(WORKLOAD_X))).await, HandshakeError::OwnDomainFromForeignCa);
 }
 
 #[tokio::test]
-async fn our_own_ca_vouches_for_no_other_domain() {
+async fn rejects_foreign_id_from_local_ca() {
     let (own, partner) = two_cas();
-    assert_eq!(refusal_of(&own, &partner, Some(own.issue(PARTNER))).await, HandshakeFailure::UnknownIssuer);
+    assert_eq!(rejection_for(&own, &partner, Some(own.issue(PARTNER))).await, HandshakeError::UnknownIssuer);
 }
 
 #[tokio::test]
-async fn a_certificate_outside_its_time_is_refused() {
+async fn rejects_leaf_outside_validity_period() {
     let (own, partner) = two_cas();
-    let old = own.issue_with(X, expired);
-    assert_eq!(refusal_of(&own, &partner, Some(old)).await, HandshakeFailure::PeerExpired);
+    let expired_leaf = own.issue_with(WORKLOAD_X, expired);
+    assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
     let hour = Duration::from_secs(3600);
-    let young = own.issue_with(X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
-    assert_eq!(refusal_of(&own, &partner, Some(young)).await, HandshakeFailure::PeerExpired);
-    let old = partner.issue_with(PARTNER, expired);
-    assert_eq!(refusal_of(&own, &partner, Some(old)).await, HandshakeFailure::PeerExpired);
+    let not_yet_valid = own.issue_with(WORKLOAD_X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
+    assert_eq!(rejection_for(&own, &partner, Some(not_yet_valid)).await, HandshakeError::PeerExpired);
+    let expired_leaf = partner.issue_with(PARTNER, expired);
+    assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
 }
 
 #[tokio::test]
-async fn a_root_whose_time_is_over_vouches_for_nobody() {
+async fn rejects_expired_root() {
     let (own, partner) = (Ca::new("own"), Ca::with("partner", expired));
     let fresh = partner.issue(PARTNER);
-    assert_eq!(refusal_of(&own, &partner, Some(fresh)).await, HandshakeFailure::PeerExpired);
+    assert_eq!(rejection_for(&own, &partner, Some(fresh)).await, HandshakeError::PeerExpired);
 }
 
 #[tokio::test]
-async fn a_ca_certificate_is_nobodys_own() {
+async fn rejects_ca_as_leaf() {
     let (own, partner) = two_cas();
-    let ca = own.issue_with(X, |p| {
+    let ca = own.issue_with(WORKLOAD_X, |p| {
         p.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     });
-    assert_eq!(refusal_of(&own, &partner, Some(ca)).await, HandshakeFailure::CaAsLeaf);
+    assert_eq!(rejection_for(&own, &partner, Some(ca)).await, HandshakeError::CaAsLeaf);
 }
 
 #[tokio::test]
-async fn a_key_that_may_sign_certificates_or_not_handshakes_is_refused() {
+async fn rejects_invalid_key_usage() {
     let (own, partner) = two_cas();
     for usages in [
         vec![],
@@ -99,19 +99,19 @@ async fn a_key_that_may_sign_certificates_or_not_handshakes_is_refused() {
         vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign],
         vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::CrlSign],
     ] {
-        let leaf = own.issue_with(X, |p| p.key_usages = usages.clone());
-        assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::KeyUsage, "{usages:?}");
+        let leaf = own.issue_with(WORKLOAD_X, |p| p.key_usages = usages.clone());
+        assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::KeyUsage, "{usages:?}");
     }
 }
 
 #[tokio::test]
-async fn not_exactly_one_canonical_spiffe_id_is_refused() {
+async fn requires_one_canonical_spiffe_id() {
     let (own, partner) = two_cas();
-    let names = |names: Vec<SanType>| own.issue_with(X, |p| p.subject_alt_names = names);
+    let names = |names: Vec<SanType>| own.issue_with(WORKLOAD_X, |p| p.subject_alt_names = names);
     let cases = [
-        names(vec![uri(X), uri(SERVICE_A)]),
-        names(vec![uri(X), uri(X)]),
-        names(vec![uri(X), uri("https://example.com/")]),
+        names(vec![uri(WORKLOAD_X), uri(SERVICE_A)]),
+        names(vec![uri(WORKLOAD_X), uri(WORKLOAD_X)]),
+        names(vec![uri(WORKLOAD_X), uri("https://example.com/")]),
         names(vec![SanType::DnsName("x.t.nova".try_into().expect("ASCII"))]),
         names(vec![]),
         names(vec![uri("spiffe://nova.test/t/t/w/../w/x")]),
@@ -123,137 +123,137 @@ async fn not_exactly_one_canonical_spiffe_id_is_refused() {
         names(vec![uri("spiffe://nova.test:443/t/t/w/x")]),
         names(vec![uri("spiffe://nova.test")]),
     ];
-    for (number, leaf) in cases.into_iter().enumerate() {
-        assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::BadSan, "case {number}");
+    for (index, leaf) in cases.into_iter().enumerate() {
+        assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::BadSan, "case {index}");
     }
 }
 
 #[tokio::test]
-async fn a_certificate_for_servers_only_cannot_call() {
+async fn rejects_server_only_client_certificate() {
     let (own, partner) = two_cas();
-    let server_only = own.issue_with(X, |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
-    assert_eq!(refusal_of(&own, &partner, Some(server_only)).await, HandshakeFailure::ExtendedKeyUsage);
+    let server_only = own.issue_with(WORKLOAD_X, |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+    assert_eq!(rejection_for(&own, &partner, Some(server_only)).await, HandshakeError::ExtendedKeyUsage);
 }
 
 #[tokio::test]
-async fn an_svid_cannot_sign_another_svid() {
+async fn rejects_svid_as_intermediate() {
     let (own, partner) = two_cas();
     // A workload's own, correct certificate in the place of an intermediate.
-    let middle = own.intermediate("x", |p| {
-        p.subject_alt_names = vec![uri(X)];
+    let intermediate = own.intermediate("x", |p| {
+        p.subject_alt_names = vec![uri(WORKLOAD_X)];
         p.is_ca = IsCa::ExplicitNoCa;
         p.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
-    let mut forged = middle.issue(SERVICE_A);
-    forged.chain.push(middle.der());
-    assert_eq!(refusal_of(&own, &partner, Some(forged)).await, HandshakeFailure::PeerUntrusted);
+    let mut forged = intermediate.issue(SERVICE_A);
+    forged.chain.push(intermediate.der());
+    assert_eq!(rejection_for(&own, &partner, Some(forged)).await, HandshakeError::PeerUntrusted);
 }
 
 #[tokio::test]
-async fn an_intermediate_without_key_cert_sign_vouches_for_nobody() {
+async fn rejects_intermediate_without_cert_sign() {
     let (own, partner) = two_cas();
-    let middle = own.intermediate("middle", |p| p.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
-    let mut leaf = middle.issue(X);
-    leaf.chain.push(middle.der());
-    assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::PeerUntrusted);
+    let intermediate = own.intermediate("middle", |p| p.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
+    let mut leaf = intermediate.issue(WORKLOAD_X);
+    leaf.chain.push(intermediate.der());
+    assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::PeerUntrusted);
 }
 
 #[tokio::test]
-async fn a_leaf_without_the_ca_between_is_refused_and_one_with_a_crowd_around_it_is_not() {
+async fn requires_matching_intermediate_in_chain() {
     let (own, partner) = two_cas();
-    let middle = own.intermediate("middle", |_| {});
-    assert_eq!(refusal_of(&own, &partner, Some(middle.issue(X))).await, HandshakeFailure::UnknownIssuer);
-    let elsewhere = Ca::new("elsewhere").intermediate("middle", |_| {});
-    let mut foreign = elsewhere.issue(X);
-    foreign.chain.push(elsewhere.der());
-    assert_eq!(refusal_of(&own, &partner, Some(foreign)).await, HandshakeFailure::UnknownIssuer);
-    let mut crowded = middle.issue(X);
-    crowded.chain.push(middle.der());
-    crowded.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
+    let intermediate = own.intermediate("middle", |_| {});
+    assert_eq!(rejection_for(&own, &partner, Some(intermediate.issue(WORKLOAD_X))).await, HandshakeError::UnknownIssuer);
+    let foreign_intermediate = Ca::new("elsewhere").intermediate("middle", |_| {});
+    let mut foreign = foreign_intermediate.issue(WORKLOAD_X);
+    foreign.chain.push(foreign_intermediate.der());
+    assert_eq!(rejection_for(&own, &partner, Some(foreign)).await, HandshakeError::UnknownIssuer);
+    let mut with_decoys = intermediate.issue(WORKLOAD_X);
+    with_decoys.chain.push(intermediate.der());
+    with_decoys.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
     let trust = trust(&own, &[("partner-ca", &partner)]);
-    let outcome = connect(&Server::new(own.cell(SERVICE_A), &trust), &raw_client(Some(crowded))).await;
-    assert_eq!(outcome.server.expect("a whole chain").spiffe_id, Some(id(X)));
+    let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(with_decoys))).await;
+    assert_eq!(outcome.server.expect("a whole chain").spiffe_id, Some(id(WORKLOAD_X)));
 }
 
 #[tokio::test]
-async fn an_endless_chain_is_not_searched() {
+async fn rejects_overlong_chain() {
     let (own, partner) = two_cas();
-    let mut leaf = own.issue(X);
+    let mut leaf = own.issue(WORKLOAD_X);
     leaf.chain.extend(std::iter::repeat_n(partner.der(), 17));
-    assert_eq!(refusal_of(&own, &partner, Some(leaf)).await, HandshakeFailure::PeerUntrusted);
+    assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::PeerUntrusted);
 }
 
 #[test]
-fn bytes_after_a_certificate_are_refused() {
+fn rejects_trailing_bytes_in_certificate() {
     let (own, partner) = two_cas();
-    let mut der = own.issue(X).chain.swap_remove(0).to_vec();
+    let mut der = own.issue(WORKLOAD_X).chain.swap_remove(0).to_vec();
     der.push(0);
     let leaf = CertificateDer::from(der);
     let bundles = bundles(&own, &[("partner-ca", &partner)]);
-    let refused = identify(&leaf, &[], &bundles, Usage::Client, UnixTime::now()).expect_err("one byte too many");
-    assert_eq!(HandshakeFailure::from(&refused), HandshakeFailure::PeerUntrusted);
+    let error = identify(&leaf, &[], &bundles, CertUsage::Client, UnixTime::now()).expect_err("one byte too many");
+    assert_eq!(HandshakeError::from(&error), HandshakeError::PeerUntrusted);
 }
 
 #[tokio::test]
-async fn another_workload_in_place_of_the_callee_is_refused() {
+async fn rejects_callee_with_wrong_id() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = Server::new(own.cell("spiffe://nova.test/t/t/w/b"), &trust);
-    let outcome = connect(&server, &workload_client(&own.cell(X), &trust, SERVICE_A)).await;
-    assert_eq!(outcome.client, Err(HandshakeFailure::WrongIdentity));
-    assert!(HandshakeFailure::WrongIdentity.is_about_certificate());
+    let server = MtlsServer::new(own.cell("spiffe://nova.test/t/t/w/b"), &trust);
+    let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    assert_eq!(outcome.client, Err(HandshakeError::WrongIdentity));
+    assert!(HandshakeError::WrongIdentity.is_certificate_error());
 }
 
 #[tokio::test]
-async fn a_callee_vouched_for_by_a_partner_is_refused() {
+async fn rejects_callee_from_partner_ca() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
     for claimed in [SERVICE_A, PARTNER] {
-        let server = Server::new(partner.cell(claimed), &trust);
-        let outcome = connect(&server, &workload_client(&own.cell(X), &trust, claimed)).await;
-        let refused = outcome.client.expect_err("only our own bundle vouches for callees");
-        assert!(refused.is_about_certificate(), "{claimed}: {refused}");
+        let server = MtlsServer::new(partner.cell(claimed), &trust);
+        let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, claimed)).await;
+        let error = outcome.client.expect_err("only our own bundle vouches for callees");
+        assert!(error.is_certificate_error(), "{claimed}: {error}");
     }
 }
 
 #[tokio::test]
-async fn a_caller_without_an_svid_does_not_call_and_a_callee_without_one_does_not_answer() {
+async fn fails_handshake_without_svid() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = Server::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     let outcome = connect(&server, &workload_client(&SvidCell::empty(), &trust, SERVICE_A)).await;
-    assert_eq!(outcome.client, Err(HandshakeFailure::NoSvid));
+    assert_eq!(outcome.client, Err(HandshakeError::NoSvid));
 
     let cell = own.cell(SERVICE_A);
     cell.clear();
-    let outcome = connect(&Server::new(cell, &trust), &workload_client(&own.cell(X), &trust, SERVICE_A)).await;
-    assert_eq!(outcome.server, Err(HandshakeFailure::NoSvid));
-    assert_eq!(outcome.client, Err(HandshakeFailure::RefusedByPeer));
+    let outcome = connect(&MtlsServer::new(cell, &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    assert_eq!(outcome.server, Err(HandshakeError::NoSvid));
+    assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer));
 }
 
 #[tokio::test]
-async fn a_workload_of_our_own_domain_is_named_without_a_ca() {
+async fn identifies_local_workload() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
     let outcome =
-        connect(&Server::new(own.cell(SERVICE_A), &trust), &workload_client(&own.cell(X), &trust, SERVICE_A)).await;
+        connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
     let peer = outcome.server.expect("our own workload");
-    assert_eq!((peer.spiffe_id, peer.ca), (Some(id(X)), None));
+    assert_eq!((peer.spiffe_id, peer.ca), (Some(id(WORKLOAD_X)), None));
     assert_eq!(peer.cert_sha256.len(), 64);
     assert!(peer.not_after > SystemTime::now());
 }
 
 #[tokio::test]
-async fn a_partner_is_named_with_the_ca_that_vouches_for_it() {
+async fn identifies_partner_with_its_ca() {
     let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
     let trust = trust(&own, &[("another-ca", &other), ("partner-ca", &partner)]);
-    let server = Server::new(own.cell(SERVICE_A), &trust);
-    for _again in 0..2 {
-        let middle = partner.intermediate("partner issuing", |_| {});
-        let mut leaf = middle.issue(PARTNER);
-        leaf.chain.push(middle.der());
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    for _attempt in 0..2 {
+        let intermediate = partner.intermediate("partner issuing", |_| {});
+        let mut leaf = intermediate.issue(PARTNER);
+        leaf.chain.push(intermediate.der());
         let peer = connect(&server, &raw_client(Some(leaf))).await.server.expect("a partner");
         assert_eq!((peer.spiffe_id, peer.ca.as_deref()), (Some(id(PARTNER)), Some("partner-ca")));
     }
@@ -263,41 +263,41 @@ async fn a_partner_is_named_with_the_ca_that_vouches_for_it() {
 }
 
 #[tokio::test]
-async fn new_roots_count_from_the_next_handshake_on() {
+async fn applies_new_roots_to_next_handshake() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[]);
-    let server = Server::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     let client = raw_client(Some(partner.issue(PARTNER)));
-    assert_eq!(connect(&server, &client).await.server, Err(HandshakeFailure::UnknownIssuer));
+    assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
     trust.store(Arc::new(bundles(&own, &[("partner-ca", &partner)])));
     assert!(connect(&server, &client).await.server.is_ok());
     assert!(connect(&server, &client).await.server.is_ok(), "also from memory");
     trust.store(Arc::new(bundles(&own, &[])));
-    assert_eq!(connect(&server, &client).await.server, Err(HandshakeFailure::UnknownIssuer));
+    assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
 }
 
 #[tokio::test]
-async fn a_rotated_svid_is_presented_from_the_next_handshake_on() {
+async fn presents_rotated_svid() {
     let (old, new) = (Ca::new("old"), Ca::new("new"));
     let trust = trust(&old, &[]);
-    let server = Server::new(old.cell(SERVICE_A), &trust);
-    let cell = old.cell(X);
+    let server = MtlsServer::new(old.cell(SERVICE_A), &trust);
+    let cell = old.cell(WORKLOAD_X);
     let client = workload_client(&cell, &trust, SERVICE_A);
     assert!(connect(&server, &client).await.server.is_ok());
     trust.store(Arc::new(bundles(&new, &[])));
     server.svid.replace(new.svid(SERVICE_A));
-    cell.replace(new.svid(X));
+    cell.replace(new.svid(WORKLOAD_X));
     assert!(connect(&server, &client).await.server.is_ok());
 }
 
 #[tokio::test]
-async fn no_ticket_is_sent_and_a_second_connection_proves_itself_again() {
+async fn disables_session_resumption() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = Server::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     // A client that would resume if it could: rustls's default keeps sessions.
-    let client = raw_client(Some(own.issue(X)));
-    for _again in 0..2 {
+    let client = raw_client(Some(own.issue(WORKLOAD_X)));
+    for _attempt in 0..2 {
         let outcome = connect(&server, &client).await;
         assert_eq!(outcome.client, Ok(()));
         assert_eq!(outcome.tickets, 0);
@@ -306,25 +306,25 @@ async fn no_ticket_is_sent_and_a_second_connection_proves_itself_again() {
 }
 
 #[tokio::test]
-async fn an_external_host_needs_the_rules_own_ca_and_its_name() {
+async fn verifies_external_host_ca_and_name() {
     let (web, other) = (Ca::new("stub web CA"), Ca::new("other"));
     let dns = |ca: &Ca, name: &str| {
-        ca.issue_with(X, |p| p.subject_alt_names = vec![SanType::DnsName(name.try_into().expect("ASCII"))])
+        ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![SanType::DnsName(name.try_into().expect("ASCII"))])
     };
     let custom = ExternalRoots::Custom(web.roots());
-    let good = handshake_external(&custom, dns(&web, "api.stripe.com")).await;
-    assert_eq!(good, Ok(()));
-    let name = handshake_external(&custom, dns(&web, "api.example.com")).await;
-    assert_eq!(name, Err(HandshakeFailure::WrongIdentity));
-    let ca = handshake_external(&custom, dns(&other, "api.stripe.com")).await;
-    assert_eq!(ca, Err(HandshakeFailure::UnknownIssuer));
+    let valid = handshake_external(&custom, dns(&web, "api.stripe.com")).await;
+    assert_eq!(valid, Ok(()));
+    let wrong_name = handshake_external(&custom, dns(&web, "api.example.com")).await;
+    assert_eq!(wrong_name, Err(HandshakeError::WrongIdentity));
+    let wrong_ca = handshake_external(&custom, dns(&other, "api.stripe.com")).await;
+    assert_eq!(wrong_ca, Err(HandshakeError::UnknownIssuer));
     let public = handshake_external(&ExternalRoots::Web, dns(&web, "api.stripe.com")).await;
-    assert_eq!(public, Err(HandshakeFailure::UnknownIssuer));
-    let own_ca_replaces_the_web = RootSet::from_pem("rule", web.pem().as_bytes()).expect("a CA");
-    assert_eq!(own_ca_replaces_the_web.fingerprint(), web.roots().fingerprint());
+    assert_eq!(public, Err(HandshakeError::UnknownIssuer));
+    let from_pem = RootSet::from_pem("rule", web.pem().as_bytes()).expect("a CA");
+    assert_eq!(from_pem.fingerprint(), web.roots().fingerprint());
 }
 
-pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential) -> Result<(), HandshakeFailure> {
+pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential) -> Result<(), HandshakeError> {
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
@@ -332,30 +332,30 @@ pub(crate) async fn handshake_external(roots: &ExternalRoots, server: Credential
         .with_no_client_auth()
         .with_single_cert(server.chain, key)
         .expect("a pair");
-    let client = client_config_for_external(roots, &[b"http/1.1"], Versions::Tls12Too).expect("config");
-    let (near, far) = tokio::io::duplex(64 * 1024);
-    let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(near);
+    let client = client_config_for_external(roots, &[b"http/1.1"], TlsVersions::Tls12And13).expect("config");
+    let (server_io, client_io) = tokio::io::duplex(64 * 1024);
+    let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
     let name = ServerName::try_from("api.stripe.com").expect("a name");
-    let dial = tokio_rustls::TlsConnector::from(client).connect(name, far);
-    let (accepted, dialled) = tokio::join!(accept, dial);
+    let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
+    let (accepted, connected) = tokio::join!(accept, dial);
     if let Ok(stream) = &accepted {
         assert_eq!(stream.get_ref().1.server_name(), Some("api.stripe.com"), "SNI is sent");
         assert!(stream.get_ref().1.peer_certificates().is_none(), "no SVID leaves for the internet");
     }
-    dialled.map(|_| ()).map_err(|e| HandshakeFailure::from_io(&e))
+    connected.map(|_| ()).map_err(|e| HandshakeError::from_io(&e))
 }
 
 #[tokio::test]
-async fn a_host_outside_may_speak_tls_1_2_and_a_workload_may_not() {
+async fn allows_tls12_only_for_external_hosts() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
     let dns = |p: &mut rcgen::CertificateParams| {
         p.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().expect("ASCII")));
     };
     let roots = ExternalRoots::Custom(own.roots());
-    let outside = client_config_for_external(&roots, &[b"http/1.1"], Versions::Tls12Too).expect("config");
-    let workload = workload_client(&own.cell(X), &trust, SERVICE_A);
-    for (client, wanted) in [(outside, Ok(())), (workload, Err(HandshakeFailure::Protocol))] {
+    let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).expect("config");
+    let workload = workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A);
+    for (client, expected) in [(external, Ok(())), (workload, Err(HandshakeError::Protocol))] {
         let server = own.issue_with(SERVICE_A, dns);
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -365,40 +365,40 @@ async fn a_host_outside_may_speak_tls_1_2_and_a_workload_may_not() {
             .with_no_client_auth()
             .with_single_cert(server.chain, key)
             .expect("a pair");
-        let (near, far) = tokio::io::duplex(64 * 1024);
-        let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(near);
+        let (server_io, client_io) = tokio::io::duplex(64 * 1024);
+        let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
         let name = ServerName::try_from("api.stripe.com").expect("a name");
-        let dial = tokio_rustls::TlsConnector::from(client).connect(name, far);
-        let (_, dialled) = tokio::join!(accept, dial);
-        assert_eq!(dialled.map(|_| ()).map_err(|error| HandshakeFailure::from_io(&error)), wanted);
+        let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
+        let (_, connected) = tokio::join!(accept, dial);
+        assert_eq!(connected.map(|_| ()).map_err(|error| HandshakeError::from_io(&error)), expected);
     }
 }
 
 #[tokio::test]
-async fn what_is_not_tls_is_a_protocol_failure_and_silence_is_not_mistaken_for_one() {
+async fn classifies_handshake_io_errors() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = Server::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     let config = nova_supervisor::tls::server_config(server.svid, server.verifier, &[]).expect("config");
     let acceptor = tokio_rustls::TlsAcceptor::from(config);
 
     let plain: &[u8] = b"GET / HTTP/1.1\r\n\r\n";
-    let failed = acceptor.accept(tokio::io::join(plain, tokio::io::sink())).await.expect_err("not TLS");
-    assert_eq!(HandshakeFailure::from_io(&failed), HandshakeFailure::Protocol);
+    let protocol_error = acceptor.accept(tokio::io::join(plain, tokio::io::sink())).await.expect_err("not TLS");
+    assert_eq!(HandshakeError::from_io(&protocol_error), HandshakeError::Protocol);
 
-    let gone = acceptor.accept(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await.expect_err("closed");
-    assert_eq!(HandshakeFailure::from_io(&gone), HandshakeFailure::Closed);
-    let late = std::io::Error::from(std::io::ErrorKind::TimedOut);
-    assert_eq!(HandshakeFailure::from_io(&late).reason(), Reason::HandshakeTimeout);
+    let eof_error = acceptor.accept(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await.expect_err("closed");
+    assert_eq!(HandshakeError::from_io(&eof_error), HandshakeError::Closed);
+    let timeout_error = std::io::Error::from(std::io::ErrorKind::TimedOut);
+    assert_eq!(HandshakeError::from_io(&timeout_error).reason(), Reason::HandshakeTimeout);
 }
 
 #[tokio::test]
-async fn quickack_is_set_on_a_tcp_socket() {
+async fn sets_quickack_on_tcp_socket() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("loopback");
     let client = tokio::net::TcpStream::connect(listener.local_addr().expect("bound"));
-    let (accepted, dialled) = tokio::join!(listener.accept(), client);
+    let (accepted, connected) = tokio::join!(listener.accept(), client);
     let (mut accepted, _) = accepted.expect("accepted");
     quickack(&accepted).expect("a TCP socket");
-    drop(dialled.expect("connected"));
+    drop(connected.expect("connected"));
     assert_eq!(accepted.read(&mut [0u8; 1]).await.expect("end of stream"), 0);
 }

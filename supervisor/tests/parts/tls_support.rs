@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{PeerIdentity, RootSet, Svid, TrustBundles, TrustDomain};
 use nova_supervisor::tls::{
-    HandshakeFailure, PeerVerifier, SvidCell, TrustCell, client_config_for_workload, peer_identity, server_config,
+    HandshakeError, PeerVerifier, SvidCell, TrustCell, client_config_for_workload, peer_identity, server_config,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -18,7 +18,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-pub(crate) const X: &str = "spiffe://nova.test/t/t/w/x";
+pub(crate) const WORKLOAD_X: &str = "spiffe://nova.test/t/t/w/x";
 pub(crate) const SERVICE_A: &str = "spiffe://nova.test/t/t/w/service-a";
 pub(crate) const PARTNER: &str = "spiffe://partner.example/billing";
 const HOUR: Duration = Duration::from_secs(3600);
@@ -41,16 +41,16 @@ impl Ca {
         Self::with(name, |_| {})
     }
 
-    pub(crate) fn with(name: &str, spoil: impl FnOnce(&mut CertificateParams)) -> Self {
+    pub(crate) fn with(name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = ca_params(name);
-        spoil(&mut params);
+        modify(&mut params);
         Self(CertifiedIssuer::self_signed(params, new_key()).expect("self-signing"))
     }
 
     /// A CA below this one.
-    pub(crate) fn intermediate(&self, name: &str, spoil: impl FnOnce(&mut CertificateParams)) -> Self {
+    pub(crate) fn intermediate(&self, name: &str, modify: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = ca_params(name);
-        spoil(&mut params);
+        modify(&mut params);
         Self(CertifiedIssuer::signed_by(params, new_key(), &self.0).expect("signing"))
     }
 
@@ -59,10 +59,10 @@ impl Ca {
         &self,
         name: &str,
         other: &Self,
-        spoil: impl FnOnce(&mut CertificateParams),
+        modify: impl FnOnce(&mut CertificateParams),
     ) -> CertificateDer<'static> {
         let mut params = ca_params(name);
-        spoil(&mut params);
+        modify(&mut params);
         params.signed_by(self.0.key(), &other.0).expect("signing").into()
     }
 
@@ -82,7 +82,7 @@ impl Ca {
         self.issue_with(spiffe_id, |_| {})
     }
 
-    pub(crate) fn issue_with(&self, spiffe_id: &str, spoil: impl FnOnce(&mut CertificateParams)) -> Credential {
+    pub(crate) fn issue_with(&self, spiffe_id: &str, modify: impl FnOnce(&mut CertificateParams)) -> Credential {
         let key = new_key();
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![uri(spiffe_id)];
@@ -90,16 +90,16 @@ impl Ca {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut params, SystemTime::now() - HOUR, SystemTime::now() + HOUR);
-        spoil(&mut params);
+        modify(&mut params);
         Credential { chain: vec![params.signed_by(&key, &self.0).expect("signing").into()], key }
     }
 
     /// A revocation list of these certificates, until `next_update`, as DER.
     pub(crate) fn crl(&self, revoked: &[&Credential], next_update: SystemTime) -> Vec<u8> {
-        self.crl_issued(revoked, next_update - 2 * HOUR, next_update)
+        self.crl_between(revoked, next_update - 2 * HOUR, next_update)
     }
 
-    pub(crate) fn crl_issued(
+    pub(crate) fn crl_between(
         &self,
         revoked: &[&Credential],
         this_update: SystemTime,
@@ -146,9 +146,9 @@ pub(crate) fn uri(text: &str) -> SanType {
 }
 
 pub(crate) fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_after: SystemTime) {
-    let since = |time: SystemTime| time.duration_since(UNIX_EPOCH).expect("after 1970");
-    params.not_before = date_time_ymd(1970, 1, 1) + since(not_before);
-    params.not_after = date_time_ymd(1970, 1, 1) + since(not_after);
+    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).expect("after 1970");
+    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(not_before);
+    params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
 }
 
 pub(crate) fn expired(params: &mut CertificateParams) {
@@ -171,7 +171,7 @@ pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
         .with_safe_default_protocol_versions()
         .expect("versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(nova_testkit::any_server::AnyServer));
+        .with_custom_certificate_verifier(Arc::new(nova_testkit::any_server::NoVerifier));
     Arc::new(match credential {
         None => builder.with_no_client_auth(),
         Some(Credential { chain, key }) => {
@@ -182,47 +182,47 @@ pub(crate) fn raw_client(credential: Option<Credential>) -> Arc<ClientConfig> {
 }
 
 /// What one side of a handshake saw.
-pub(crate) struct Outcome {
-    pub(crate) server: Result<PeerIdentity, HandshakeFailure>,
-    pub(crate) client: Result<(), HandshakeFailure>,
+pub(crate) struct HandshakeOutcome {
+    pub(crate) server: Result<PeerIdentity, HandshakeError>,
+    pub(crate) client: Result<(), HandshakeError>,
     pub(crate) tickets: u32,
     pub(crate) resumed: bool,
     pub(crate) alpn: Option<Vec<u8>>,
 }
 
 /// Connects a client to an mtls port, lets the server send one byte if it accepted, and reports both ends.
-pub(crate) async fn connect(server: &Server, client: &Arc<ClientConfig>) -> Outcome {
-    let (near, far) = tokio::io::duplex(64 * 1024);
+pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> HandshakeOutcome {
+    let (server_io, client_io) = tokio::io::duplex(64 * 1024);
     let config = server_config(Arc::clone(&server.svid), Arc::clone(&server.verifier), &[b"http/1.1"]).expect("config");
     let accept = async {
-        let mut stream = TlsAcceptor::from(config).accept(near).await.map_err(|e| HandshakeFailure::from_io(&e))?;
+        let mut stream = TlsAcceptor::from(config).accept(server_io).await.map_err(|e| HandshakeError::from_io(&e))?;
         let peer = peer_identity(stream.get_ref().1, &server.verifier)?;
-        stream.write_all(b"!").await.map_err(|e| HandshakeFailure::from_io(&e))?;
-        stream.shutdown().await.map_err(|e| HandshakeFailure::from_io(&e))?;
+        stream.write_all(b"!").await.map_err(|e| HandshakeError::from_io(&e))?;
+        stream.shutdown().await.map_err(|e| HandshakeError::from_io(&e))?;
         Ok(peer)
     };
     let dial = async {
         let name = ServerName::try_from("service-a.t.nova").expect("a name");
-        let mut stream = TlsConnector::from(Arc::clone(client)).connect(name, far).await?;
+        let mut stream = TlsConnector::from(Arc::clone(client)).connect(name, client_io).await?;
         stream.read_exact(&mut [0u8; 1]).await?;
         stream.read_to_end(&mut Vec::new()).await?;
         let tls = stream.get_ref().1;
         let resumed = tls.handshake_kind() != Some(rustls::HandshakeKind::Full);
         io::Result::Ok((tls.tls13_tickets_received(), resumed, tls.alpn_protocol().map(<[u8]>::to_vec)))
     };
-    let both = async { tokio::join!(accept, dial) };
-    let (server, client) = tokio::time::timeout(Duration::from_secs(60), both).await.expect("both ends finish");
+    let handshake = async { tokio::join!(accept, dial) };
+    let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.expect("both ends finish");
     let (tickets, resumed, alpn) = client.as_ref().map_or((0, false, None), Clone::clone);
-    Outcome { server, client: client.map(|_| ()).map_err(|e| HandshakeFailure::from_io(&e)), tickets, resumed, alpn }
+    HandshakeOutcome { server, client: client.map(|_| ()).map_err(|e| HandshakeError::from_io(&e)), tickets, resumed, alpn }
 }
 
 /// An mtls port.
-pub(crate) struct Server {
+pub(crate) struct MtlsServer {
     pub(crate) svid: Arc<SvidCell>,
     pub(crate) verifier: Arc<PeerVerifier>,
 }
 
-impl Server {
+impl MtlsServer {
     pub(crate) fn new(svid: Arc<SvidCell>, trust: &Arc<TrustCell>) -> Self {
         Self { svid, verifier: PeerVerifier::new(Arc::clone(trust)) }
     }

@@ -4,45 +4,45 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use nova_daemon::part::Parts;
+use nova_daemon::part::ComponentRegistry;
 use nova_engine::input::Token;
 use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;
-use nova_supervisor::jwt::{Fault, Issuers, Timing};
+use nova_supervisor::jwt::{TokenError, TokenIssuers, RefreshTiming};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
-use nova_testkit::tokens::{ISSUER, Key, SERVICE_A, compact, now, service_a, sign};
+use nova_testkit::tokens::{ISSUER, IssuerKey, SERVICE_A, compact, now, service_a, sign};
 use serde_json::{Value, json};
 
 /// An issuer whose one key is in a file, pinned to what that key signs with.
-struct Stand {
-    issuers: Issuers,
-    key: Key,
+struct Fixture {
+    issuers: TokenIssuers,
+    key: IssuerKey,
     _dir: tempfile::TempDir,
 }
 
-impl Stand {
+impl Fixture {
     fn new() -> Self {
-        Self::of(Key::ec("k1"), Algorithm::ES256)
+        Self::with_key(IssuerKey::ec("k1"), Algorithm::ES256)
     }
 
-    fn of(key: Key, algorithm: Algorithm) -> Self {
+    fn with_key(key: IssuerKey, algorithm: Algorithm) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("jwks.json");
         std::fs::write(&path, json!({"keys": [key.jwk()]}).to_string()).expect("written");
         let config = config(KeySource::File(path), algorithm);
-        let issuers = Issuers::open(&[config], &AddressGuard::default()).expect("keys");
+        let issuers = TokenIssuers::open(&[config], &AddressGuard::default()).expect("keys");
         Self { issuers, key, _dir: dir }
     }
 
-    fn verify(&self, token: &str) -> Result<Token, Fault> {
+    fn verify(&self, token: &str) -> Result<Token, TokenError> {
         let verified = self.issuers.verify(token, &service_a())?;
-        Ok(Token::clone(&verified.token(["role", "scope", "n", "deep"].into_iter())))
+        Ok(Token::clone(&verified.to_policy_token(["role", "scope", "n", "deep"].into_iter())))
     }
 
     /// What is wrong with a good token after `change`.
-    fn fault(&self, change: impl FnOnce(&mut Header, &mut Value)) -> Fault {
-        let (mut header, mut claims) = (self.key.header(), good());
-        change(&mut header, &mut claims);
+    fn rejection_for(&self, modify: impl FnOnce(&mut Header, &mut Value)) -> TokenError {
+        let (mut header, mut claims) = (self.key.header(), valid_claims());
+        modify(&mut header, &mut claims);
         self.verify(&sign(&header, &claims, &self.key)).expect_err("must be refused")
     }
 }
@@ -59,116 +59,116 @@ fn config(keys: KeySource, algorithm: Algorithm) -> TokenConfig {
     }
 }
 
-fn good() -> Value {
+fn valid_claims() -> Value {
     json!({"iss": ISSUER, "sub": "alice", "aud": "orders", "exp": now() + 60, "role": "admin"})
 }
 
 #[test]
-fn a_token_that_is_not_signed_is_refused() {
-    let stand = Stand::new();
+fn rejects_unsigned_token() {
+    let fixture = Fixture::new();
     for alg in ["none", "None", "NONE", "nOnE", ""] {
-        let bare = compact(&json!({"alg": alg, "kid": "k1"}), &good(), b"");
-        assert_eq!(stand.verify(&bare).err(), Some(Fault::Algorithm), "{alg:?}");
+        let unsigned = compact(&json!({"alg": alg, "kid": "k1"}), &valid_claims(), b"");
+        assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Algorithm), "{alg:?}");
     }
     // The right algorithm, and no signature at all.
-    let bare = compact(&json!({"alg": "ES256", "kid": "k1"}), &good(), b"");
-    assert_eq!(stand.verify(&bare).err(), Some(Fault::Signature));
+    let unsigned = compact(&json!({"alg": "ES256", "kid": "k1"}), &valid_claims(), b"");
+    assert_eq!(fixture.verify(&unsigned).err(), Some(TokenError::Signature));
 }
 
 #[test]
-fn a_public_key_is_never_taken_for_a_shared_one() {
-    let stand = Stand::new();
-    let jwk = stand.key.jwk().to_string();
-    let rsa = Stand::of(Key::rsa("r1"), Algorithm::RS256);
-    for (stand, secret) in [
-        (&stand, jwk.into_bytes()),
-        (&stand, stand.key.public().to_vec()),
+fn rejects_hmac_key_confusion() {
+    let fixture = Fixture::new();
+    let jwk = fixture.key.jwk().to_string();
+    let rsa = Fixture::with_key(IssuerKey::rsa("r1"), Algorithm::RS256);
+    for (fixture, secret) in [
+        (&fixture, jwk.into_bytes()),
+        (&fixture, fixture.key.public().to_vec()),
         (&rsa, rsa.key.public().to_vec()),
         (&rsa, rsa.key.public_pem().into_bytes()),
     ] {
         for algorithm in [Algorithm::HS256, Algorithm::HS384, Algorithm::HS512] {
-            let header = Header { kid: stand.key.header().kid, ..Header::new(algorithm) };
-            let token = jsonwebtoken::encode(&header, &good(), &EncodingKey::from_secret(&secret).expect("a secret"))
+            let header = Header { kid: fixture.key.header().kid, ..Header::new(algorithm) };
+            let token = jsonwebtoken::encode(&header, &valid_claims(), &EncodingKey::from_secret(&secret).expect("a secret"))
                 .expect("signed");
-            assert_eq!(stand.verify(&token).err(), Some(Fault::Algorithm), "{algorithm:?}");
+            assert_eq!(fixture.verify(&token).err(), Some(TokenError::Algorithm), "{algorithm:?}");
         }
     }
 }
 
 #[test]
-fn an_algorithm_that_the_issuer_is_not_pinned_to_is_refused_though_its_key_could_verify_it() {
-    let rsa = Stand::of(Key::rsa("r1"), Algorithm::RS256);
+fn rejects_unpinned_algorithm() {
+    let rsa = Fixture::with_key(IssuerKey::rsa("r1"), Algorithm::RS256);
     for algorithm in [Algorithm::RS384, Algorithm::RS512, Algorithm::PS256] {
-        assert_eq!(rsa.fault(|header, _| header.alg = algorithm), Fault::Algorithm, "{algorithm:?}");
+        assert_eq!(rsa.rejection_for(|header, _| header.alg = algorithm), TokenError::Algorithm, "{algorithm:?}");
     }
     assert_eq!(
-        rsa.verify(&sign(&rsa.key.header(), &good(), &rsa.key)).map(|token| token.subject),
+        rsa.verify(&sign(&rsa.key.header(), &valid_claims(), &rsa.key)).map(|token| token.subject),
         Ok(Some("alice".into()))
     );
 }
 
 #[test]
-fn a_key_that_the_token_brings_along_or_points_to_is_not_looked_at() {
-    let stand = Stand::new();
-    let mallory = Key::ec("k1");
+fn ignores_keys_in_token_header() {
+    let fixture = Fixture::new();
+    let attacker = IssuerKey::ec("k1");
     let x5c = vec!["MIIB".to_owned()];
     let headers = [
-        Header { jku: Some("http://169.254.169.254/keys".to_owned()), ..mallory.header() },
-        Header { x5u: Some("http://127.0.0.1:1/cert".to_owned()), ..mallory.header() },
-        Header { x5c: Some(x5c), ..mallory.header() },
-        Header { jwk: Some(serde_json::from_value(mallory.jwk()).expect("a key")), ..mallory.header() },
+        Header { jku: Some("http://169.254.169.254/keys".to_owned()), ..attacker.header() },
+        Header { x5u: Some("http://127.0.0.1:1/cert".to_owned()), ..attacker.header() },
+        Header { x5c: Some(x5c), ..attacker.header() },
+        Header { jwk: Some(serde_json::from_value(attacker.jwk()).expect("a key")), ..attacker.header() },
     ];
     for header in headers {
-        let token = sign(&header, &good(), &mallory);
-        assert_eq!(stand.verify(&token).err(), Some(Fault::Signature), "{header:?}");
+        let token = sign(&header, &valid_claims(), &attacker);
+        assert_eq!(fixture.verify(&token).err(), Some(TokenError::Signature), "{header:?}");
         // Beside a good signature they mean nothing.
-        assert!(stand.verify(&sign(&header, &good(), &stand.key)).is_ok(), "{header:?}");
+        assert!(fixture.verify(&sign(&header, &valid_claims(), &fixture.key)).is_ok(), "{header:?}");
     }
 }
 
 #[test]
-fn a_key_id_is_a_name_and_never_a_path_or_a_query() {
-    let stand = Stand::new();
+fn matches_kid_literally() {
+    let fixture = Fixture::new();
     for id in ["../../../etc/passwd", "/dev/null", "k1\u{0}", "K1", "k1 ", "' or '1'='1", "", "http://127.0.0.1/k1"] {
-        assert_eq!(stand.fault(|header, _| header.kid = Some(id.to_owned())), Fault::UnknownKey, "{id:?}");
+        assert_eq!(fixture.rejection_for(|header, _| header.kid = Some(id.to_owned())), TokenError::UnknownKey, "{id:?}");
     }
 }
 
 #[test]
-fn a_token_that_demands_an_extension_is_refused() {
-    let stand = Stand::new();
-    assert_eq!(stand.fault(|header, _| header.crit = Some(vec!["exp".to_owned()])), Fault::Critical);
-    assert_eq!(stand.fault(|header, _| header.extras.insert("b64", false)), Fault::Critical);
+fn rejects_critical_extensions() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.rejection_for(|header, _| header.crit = Some(vec!["exp".to_owned()])), TokenError::Critical);
+    assert_eq!(fixture.rejection_for(|header, _| header.extras.insert("b64", false)), TokenError::Critical);
 }
 
 #[test]
-fn a_token_that_is_too_long_is_not_read() {
-    let stand = Stand::new();
-    assert_eq!(stand.fault(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()), Fault::Oversized);
+fn rejects_oversized_token() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.rejection_for(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()), TokenError::Oversized);
 }
 
 #[test]
-fn what_was_signed_by_another_key_or_changed_afterwards_is_refused() {
-    let stand = Stand::new();
-    assert_eq!(stand.verify(&sign(&stand.key.header(), &good(), &Key::ec("k1"))).err(), Some(Fault::Signature));
-    let token = sign(&stand.key.header(), &good(), &stand.key);
+fn rejects_forged_or_tampered_token() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.verify(&sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"))).err(), Some(TokenError::Signature));
+    let token = sign(&fixture.key.header(), &valid_claims(), &fixture.key);
     let (head, signature) = token.rsplit_once('.').expect("three parts");
-    let mut other = good();
+    let mut other = valid_claims();
     other["sub"] = "root".into();
-    let forged = sign(&stand.key.header(), &other, &Key::ec("k1"));
+    let forged = sign(&fixture.key.header(), &other, &IssuerKey::ec("k1"));
     let (forged_head, _) = forged.rsplit_once('.').expect("three parts");
-    assert_eq!(stand.verify(&format!("{forged_head}.{signature}")).err(), Some(Fault::Signature));
-    for broken in
+    assert_eq!(fixture.verify(&format!("{forged_head}.{signature}")).err(), Some(TokenError::Signature));
+    for malformed in
         [format!("{head}."), format!("{head}.{signature}="), format!("{token}.x"), format!(" {token}"), head.to_owned()]
     {
-        assert!(stand.verify(&broken).is_err(), "{broken}");
+        assert!(fixture.verify(&malformed).is_err(), "{malformed}");
     }
-    assert!(stand.verify(&token).is_ok());
+    assert!(fixture.verify(&token).is_ok());
 }
 
 #[test]
-fn a_token_for_somebody_else_or_for_nobody_is_refused() {
-    let stand = Stand::new();
+fn rejects_wrong_or_missing_audience() {
+    let fixture = Fixture::new();
     for aud in [
         Value::Null,
         json!("invoices"),
@@ -178,32 +178,32 @@ fn a_token_for_somebody_else_or_for_nobody_is_refused() {
         json!({"orders": true}),
         json!(""),
     ] {
-        assert_eq!(stand.fault(|_, claims| claims["aud"] = aud.clone()), Fault::Audience, "{aud}");
+        assert_eq!(fixture.rejection_for(|_, claims| claims["aud"] = aud.clone()), TokenError::Audience, "{aud}");
     }
-    let without = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().expect("an object").remove("aud");
-    assert_eq!(stand.fault(without), Fault::Audience);
-    let mut both = good();
-    both["aud"] = json!(["invoices", "nova"]);
-    assert!(stand.verify(&sign(&stand.key.header(), &both, &stand.key)).is_ok());
+    let remove_audience = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().expect("an object").remove("aud");
+    assert_eq!(fixture.rejection_for(remove_audience), TokenError::Audience);
+    let mut multiple_audiences = valid_claims();
+    multiple_audiences["aud"] = json!(["invoices", "nova"]);
+    assert!(fixture.verify(&sign(&fixture.key.header(), &multiple_audiences, &fixture.key)).is_ok());
 }
 
 #[test]
-fn a_token_outside_its_time_or_without_an_end_is_refused() {
-    let stand = Stand::new();
-    assert_eq!(stand.fault(|_, claims| claims["exp"] = (now() - 60).into()), Fault::Expired);
-    assert_eq!(stand.fault(|_, claims| claims["nbf"] = (now() + 90).into()), Fault::NotYetValid);
+fn validates_exp_and_nbf() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.rejection_for(|_, claims| claims["exp"] = (now() - 60).into()), TokenError::Expired);
+    assert_eq!(fixture.rejection_for(|_, claims| claims["nbf"] = (now() + 90).into()), TokenError::NotYetValid);
     for exp in [Value::Null, json!("soon"), json!(-1), json!([])] {
-        assert_eq!(stand.fault(|_, claims| claims["exp"] = exp.clone()), Fault::Claims, "{exp}");
+        assert_eq!(fixture.rejection_for(|_, claims| claims["exp"] = exp.clone()), TokenError::Claims, "{exp}");
     }
     // Clocks may be half a minute apart here.
-    let mut close = good();
-    (close["exp"], close["nbf"]) = ((now() - 2).into(), (now() + 2).into());
-    assert!(stand.verify(&sign(&stand.key.header(), &close, &stand.key)).is_ok());
+    let mut skewed = valid_claims();
+    (skewed["exp"], skewed["nbf"]) = ((now() - 2).into(), (now() + 2).into());
+    assert!(fixture.verify(&sign(&fixture.key.header(), &skewed, &fixture.key)).is_ok());
 }
 
 #[test]
-fn a_token_of_another_issuer_is_refused_though_the_key_is_known() {
-    let stand = Stand::new();
+fn rejects_wrong_issuer() {
+    let fixture = Fixture::new();
     for iss in [
         json!("https://evil.test"),
         json!("https://issuer.test/"),
@@ -211,21 +211,21 @@ fn a_token_of_another_issuer_is_refused_though_the_key_is_known() {
         json!(""),
         Value::Null,
     ] {
-        assert_eq!(stand.fault(|_, claims| claims["iss"] = iss.clone()), Fault::Issuer, "{iss}");
+        assert_eq!(fixture.rejection_for(|_, claims| claims["iss"] = iss.clone()), TokenError::Issuer, "{iss}");
     }
-    assert_eq!(stand.fault(|_, claims| claims["iss"] = json!([ISSUER])), Fault::Malformed);
+    assert_eq!(fixture.rejection_for(|_, claims| claims["iss"] = json!([ISSUER])), TokenError::Malformed);
 }
 
 #[test]
-fn a_good_token_is_its_issuer_its_subject_and_the_claims_that_are_asked_for() {
-    let stand = Stand::new();
-    let mut claims = good();
+fn extracts_only_requested_claims() {
+    let fixture = Fixture::new();
+    let mut claims = valid_claims();
     claims["role"] = json!(["ops", 7, true, {"a": 1}, null, "admin"]);
     claims["scope"] = "read write".into();
     claims["n"] = 5.into();
     claims["deep"] = json!({"role": "admin"});
     claims["secret"] = "not asked for".into();
-    let token = stand.verify(&sign(&stand.key.header(), &claims, &stand.key)).expect("good");
+    let token = fixture.verify(&sign(&fixture.key.header(), &claims, &fixture.key)).expect("good");
     assert_eq!((&*token.issuer, token.subject.as_deref()), (ISSUER, Some("alice")));
     let values = |name: &str| token.claim(name).iter().map(|value| value.to_string()).collect::<Vec<_>>();
     assert_eq!(values("role"), ["ops", "7", "true", "admin"]);
@@ -234,146 +234,146 @@ fn a_good_token_is_its_issuer_its_subject_and_the_claims_that_are_asked_for() {
 }
 
 const DOMAIN: &str = "nova.test";
-const X: &str = "spiffe://nova.test/t/t/w/x";
+const WORKLOAD_X: &str = "spiffe://nova.test/t/t/w/x";
 
 /// A SPIFFE bundle.
-fn spiffe_bundle(keys: &[(&Key, &str)]) -> String {
-    let of = |(key, usage): &(&Key, &str)| {
+fn spiffe_bundle(keys: &[(&IssuerKey, &str)]) -> String {
+    let to_jwk = |(key, usage): &(&IssuerKey, &str)| {
         let mut jwk = key.jwk();
         jwk["use"] = (*usage).into();
         jwk
     };
-    json!({"spiffe_sequence": 1, "keys": keys.iter().map(of).collect::<Vec<_>>()}).to_string()
+    json!({"spiffe_sequence": 1, "keys": keys.iter().map(to_jwk).collect::<Vec<_>>()}).to_string()
 }
 
 /// Our own trust domain's SPIFFE bundle, with a key for each purpose.
-fn svids() -> (Issuers, Key, Key) {
-    let (jwt, x509) = (Key::ec("jwt"), Key::ec("x509"));
+fn svid_issuers() -> (TokenIssuers, IssuerKey, IssuerKey) {
+    let (jwt, x509) = (IssuerKey::ec("jwt"), IssuerKey::ec("x509"));
     let dir = tempfile::tempdir().expect("a folder");
     let bundle = spiffe_bundle(&[(&jwt, "jwt-svid"), (&x509, "x509-svid")]);
     std::fs::write(dir.path().join("bundle.json"), bundle).expect("written");
-    let issuers = Issuers::default().with_svids(DOMAIN, TokenKeys::File(dir.path().join("bundle.json"))).expect("keys");
+    let issuers = TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(dir.path().join("bundle.json"))).expect("keys");
     (issuers, jwt, x509)
 }
 
-fn svid() -> Value {
-    json!({"sub": X, "aud": [SERVICE_A], "exp": now() + 60})
+fn svid_claims() -> Value {
+    json!({"sub": WORKLOAD_X, "aud": [SERVICE_A], "exp": now() + 60})
 }
 
 #[test]
-fn a_jwt_svid_of_our_trust_domain_needs_our_key_our_id_and_the_workload_as_its_audience() {
-    let (issuers, key, x509) = svids();
-    let ask = |claims: &Value, key: &Key| {
-        issuers.verify(&sign(&key.header(), claims, key), &service_a()).map(|verified| verified.token([].into_iter()))
+fn validates_jwt_svid() {
+    let (issuers, key, x509) = svid_issuers();
+    let verify = |claims: &Value, key: &IssuerKey| {
+        issuers.verify(&sign(&key.header(), claims, key), &service_a()).map(|verified| verified.to_policy_token([].into_iter()))
     };
-    let with = |claim: &str, value: Value| {
-        let mut claims = svid();
+    let claims_with = |claim: &str, value: Value| {
+        let mut claims = svid_claims();
         claims[claim] = value;
         claims
     };
-    let refused = [
-        (with("aud", json!("orders")), Fault::Audience),
-        (with("aud", json!("spiffe://nova.test/t/t/w/b")), Fault::Audience),
-        (with("sub", json!("spiffe://other.test/t/t/w/x")), Fault::Issuer),
-        (with("sub", json!("spiffe://nova.test/t/t/w/../w/x")), Fault::Issuer),
-        (with("sub", json!("alice")), Fault::Issuer),
-        (with("sub", Value::Null), Fault::Issuer),
-        (with("exp", json!(now() - 60)), Fault::Expired),
-        (with("exp", Value::Null), Fault::Claims),
+    let cases = [
+        (claims_with("aud", json!("orders")), TokenError::Audience),
+        (claims_with("aud", json!("spiffe://nova.test/t/t/w/b")), TokenError::Audience),
+        (claims_with("sub", json!("spiffe://other.test/t/t/w/x")), TokenError::Issuer),
+        (claims_with("sub", json!("spiffe://nova.test/t/t/w/../w/x")), TokenError::Issuer),
+        (claims_with("sub", json!("alice")), TokenError::Issuer),
+        (claims_with("sub", Value::Null), TokenError::Issuer),
+        (claims_with("exp", json!(now() - 60)), TokenError::Expired),
+        (claims_with("exp", Value::Null), TokenError::Claims),
     ];
-    for (claims, fault) in refused {
-        assert_eq!(ask(&claims, &key).err(), Some(fault), "{claims}");
+    for (claims, expected) in cases {
+        assert_eq!(verify(&claims, &key).err(), Some(expected), "{claims}");
     }
     // The key for certificates signs no tokens, nor does one without an id.
-    assert_eq!(ask(&svid(), &x509).err(), Some(Fault::UnknownKey));
-    let token = ask(&svid(), &key).expect("good");
-    assert_eq!((&*token.issuer, token.subject.as_deref()), ("spiffe://nova.test", Some(X)));
+    assert_eq!(verify(&svid_claims(), &x509).err(), Some(TokenError::UnknownKey));
+    let token = verify(&svid_claims(), &key).expect("good");
+    assert_eq!((&*token.issuer, token.subject.as_deref()), ("spiffe://nova.test", Some(WORKLOAD_X)));
 }
 
 #[test]
-fn keys_for_jwt_svids_are_read_when_their_bundle_comes_and_again_when_it_changes() {
+fn reloads_jwt_svid_bundle() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (path, beside) = (dir.path().join("bundle.json"), dir.path().join("new"));
-    let put = |text: &str| {
-        std::fs::write(&beside, text).expect("written");
-        std::fs::rename(&beside, &path).expect("renamed");
+    let (path, temp_path) = (dir.path().join("bundle.json"), dir.path().join("new"));
+    let write_bundle = |text: &str| {
+        std::fs::write(&temp_path, text).expect("written");
+        std::fs::rename(&temp_path, &path).expect("renamed");
     };
     let issuers =
-        Arc::new(Issuers::default().with_svids(DOMAIN, TokenKeys::File(path.clone())).expect("no bundle is no fault"));
-    let parts = Parts::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
-    let warnings = || parts.warnings(SystemTime::now());
+        Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(path.clone())).expect("no bundle is no fault"));
+    let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
+    let warnings = || components.warnings(SystemTime::now());
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-    runtime.spawn(Arc::clone(&parts).follow());
-    let (first, second) = (Key::ec("first"), Key::ec("second"));
-    let fault = |key: &Key| issuers.verify(&sign(&key.header(), &svid(), key), &service_a()).err();
-    assert_eq!((fault(&first), warnings()), (Some(Fault::Issuer), vec![]), "nobody is missed");
-    put(&spiffe_bundle(&[(&first, "jwt-svid")]));
-    until("the first is known", || fault(&first).is_none());
-    put(&spiffe_bundle(&[(&second, "jwt-svid")]));
-    until("the second is known", || fault(&second).is_none());
-    assert_eq!(fault(&first), Some(Fault::UnknownKey));
-    put("no bundle");
-    until("it is told", || warnings().iter().any(|text| text.contains("the old ones are still used")));
-    assert_eq!(fault(&second), None);
+    runtime.spawn(Arc::clone(&components).watch());
+    let (first, second) = (IssuerKey::ec("first"), IssuerKey::ec("second"));
+    let verify_error = |key: &IssuerKey| issuers.verify(&sign(&key.header(), &svid_claims(), key), &service_a()).err();
+    assert_eq!((verify_error(&first), warnings()), (Some(TokenError::Issuer), vec![]), "nobody is missed");
+    write_bundle(&spiffe_bundle(&[(&first, "jwt-svid")]));
+    wait_until("the first is known", || verify_error(&first).is_none());
+    write_bundle(&spiffe_bundle(&[(&second, "jwt-svid")]));
+    wait_until("the second is known", || verify_error(&second).is_none());
+    assert_eq!(verify_error(&first), Some(TokenError::UnknownKey));
+    write_bundle("no bundle");
+    wait_until("it is told", || warnings().iter().any(|text| text.contains("the old ones are still used")));
+    assert_eq!(verify_error(&second), None);
 }
 
 #[test]
-fn keys_for_jwt_svids_that_the_identity_source_takes_back_or_does_not_repeat_for_a_day_verify_nothing() {
+fn drops_withdrawn_or_stale_jwt_svid_keys() {
     let (source, keys) = tokio::sync::watch::channel(Arc::<[u8]>::default());
-    let issuers = Arc::new(Issuers::default().with_svids(DOMAIN, TokenKeys::Pushed(keys)).expect("nothing is read"));
+    let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::Pushed(keys)).expect("nothing is read"));
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-    runtime.spawn(Arc::clone(&issuers).follow(Timing::default()));
-    let key = Key::ec("first");
-    let fault = || issuers.verify(&sign(&key.header(), &svid(), &key), &service_a()).err();
-    let say = |set: String| drop(source.send_replace(set.into_bytes().into()));
-    let parts = Parts::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
-    let warnings = |hours| parts.warnings(SystemTime::now() + Duration::from_hours(hours)).concat();
+    runtime.spawn(Arc::clone(&issuers).refresh_keys(RefreshTiming::default()));
+    let key = IssuerKey::ec("first");
+    let verify_error = || issuers.verify(&sign(&key.header(), &svid_claims(), &key), &service_a()).err();
+    let publish = |set: String| drop(source.send_replace(set.into_bytes().into()));
+    let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
+    let warnings = |hours| components.warnings(SystemTime::now() + Duration::from_hours(hours)).concat();
     // Without any keys, a source says so in either way.
-    for none in ["", r#"{"keys": []}"#] {
-        say(json!({"keys": [key.jwk()]}).to_string());
-        until("the key is known", || fault().is_none());
+    for empty_set in ["", r#"{"keys": []}"#] {
+        publish(json!({"keys": [key.jwk()]}).to_string());
+        wait_until("the key is known", || verify_error().is_none());
         assert_eq!(warnings(23), "");
         assert!(warnings(25).contains("too old, and its tokens are refused"), "{}", warnings(25));
-        say(none.to_owned());
-        until("it is gone", || fault().is_some());
+        publish(empty_set.to_owned());
+        wait_until("it is gone", || verify_error().is_some());
     }
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
-    while !holds() {
-        assert!(std::time::Instant::now() < deadline, "not in time: {what}");
+    while !condition() {
+        assert!(std::time::Instant::now() < deadline, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// As the fuzz target `token`, with changes that keep most of a good token.
 #[test]
-fn fuzz_smoke_a_token_with_any_byte_changed_is_refused() {
-    let stand = Stand::new();
-    let token = sign(&stand.key.header(), &good(), &stand.key);
-    for at in 0..token.len() {
+fn fuzz_smoke_rejects_mutated_token() {
+    let fixture = Fixture::new();
+    let token = sign(&fixture.key.header(), &valid_claims(), &fixture.key);
+    for index in 0..token.len() {
         for byte in [b'.', b'=', b'A', b'B', b' ', 0, 0xff] {
-            let mut changed = token.clone().into_bytes();
-            if changed[at] == byte {
+            let mut mutated = token.clone().into_bytes();
+            if mutated[index] == byte {
                 continue;
             }
-            changed[at] = byte;
-            let _ = nova_supervisor::jwt::Peeked::parse(&changed);
-            if let Ok(text) = std::str::from_utf8(&changed) {
-                assert!(stand.verify(text).is_err(), "byte {at} as {byte}");
+            mutated[index] = byte;
+            let _ = nova_supervisor::jwt::UnverifiedToken::parse(&mutated);
+            if let Ok(text) = std::str::from_utf8(&mutated) {
+                assert!(fixture.verify(text).is_err(), "byte {index} as {byte}");
             }
         }
     }
-    let set = json!({"keys": [stand.key.jwk()]}).to_string().into_bytes();
-    for at in 0..set.len() {
+    let set = json!({"keys": [fixture.key.jwk()]}).to_string().into_bytes();
+    for index in 0..set.len() {
         for byte in [b'"', b'{', b']', b'0', 0, 0xff] {
-            let mut changed = set.clone();
-            changed[at] = byte;
-            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &changed);
-            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &changed[..at]);
+            let mut mutated = set.clone();
+            mutated[index] = byte;
+            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &mutated);
+            let _ = nova_supervisor::jwt::KeySet::parse("fuzz", &mutated[..index]);
         }
     }
 }

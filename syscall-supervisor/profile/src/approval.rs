@@ -1,6 +1,6 @@
 //! An approval: a detached signature over the hash of a profile and the role in which somebody approves it.
 
-use nova_bundle::detached::Detached;
+use nova_bundle::detached::DetachedSignature;
 use nova_bundle::{SigningKey, VerifyKeys, detached};
 use serde::{Deserialize, Serialize};
 
@@ -9,9 +9,9 @@ use super::change::Role;
 use super::error::ProfileError;
 
 /// Set apart from every other thing that such a key may sign.
-const TYPE: &str = "nova-profile-approval+jws";
+const JWS_TYPE: &str = "nova-profile-approval+jws";
 /// What to call it in messages.
-const WHAT: &str = "approval";
+const DOCUMENT_NAME: &str = "approval";
 
 /// The file that `approve` writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct Approval {
 
 /// What is signed; the order of members is part of the format.
 #[derive(Serialize)]
-struct Signed<'a> {
+struct SignedPayload<'a> {
     profile: &'a str,
     role: Role,
 }
@@ -35,18 +35,18 @@ struct Signed<'a> {
 /// # Errors
 /// When the key cannot sign approvals.
 pub fn approve(profile: &Profile, role: Role, key: &SigningKey, key_id: &str) -> Result<Approval, ProfileError> {
-    let jws = detached::sign(TYPE, &payload(profile, role), key, key_id);
-    Ok(Approval { role, jws: jws.map_err(|error| ProfileError::Signature(WHAT, error))? })
+    let jws = detached::sign(JWS_TYPE, &payload(profile, role), key, key_id);
+    Ok(Approval { role, jws: jws.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))? })
 }
 
 impl Approval {
     /// Verifies the approval with the keys that may approve in its role.
-    pub(super) fn check(&self, profile: &Profile, approvers: &VerifyKeys) -> Result<Approver<'_>, ProfileError> {
-        let signature = Detached::read(TYPE, &self.jws, approvers);
-        let signature = signature.map_err(|error| ProfileError::Signature(WHAT, error))?;
+    pub(super) fn verify(&self, profile: &Profile, approvers: &VerifyKeys) -> Result<Approver<'_>, ProfileError> {
+        let signature = DetachedSignature::parse(JWS_TYPE, &self.jws, approvers);
+        let signature = signature.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
         let payload = payload(profile, self.role);
-        if !signature.is_over(&payload) {
-            return Err(ProfileError::OtherProfile(WHAT, signature.key_id));
+        if !signature.verifies(&payload) {
+            return Err(ProfileError::SignatureMismatch(DOCUMENT_NAME, signature.key_id));
         }
         Ok(Approver { role: self.role, signature, payload })
     }
@@ -55,7 +55,7 @@ impl Approval {
 /// The signer of a verified approval.
 pub(super) struct Approver<'a> {
     pub(super) role: Role,
-    signature: Detached<'a>,
+    signature: DetachedSignature<'a>,
     payload: Vec<u8>,
 }
 
@@ -66,12 +66,12 @@ impl Approver<'_> {
 
     /// Returns whether both have the same key id or the same key. A public key has several encodings, so this tries the other's key on
     /// the signature instead of comparing bytes.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn is_same_signer(&self, other: &Self) -> bool {
         self.key_id() == other.key_id() || self.signature.verifies_with_key_of(&other.signature, &self.payload)
     }
 }
 
 fn payload(profile: &Profile, role: Role) -> Vec<u8> {
     // Two plain texts always have a JSON form.
-    serde_json::to_vec(&Signed { profile: &profile.sha256(), role }).unwrap_or_default()
+    serde_json::to_vec(&SignedPayload { profile: &profile.sha256(), role }).unwrap_or_default()
 }

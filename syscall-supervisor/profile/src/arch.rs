@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use syscalls::{aarch64, x86_64};
 
 /// The kernel and every profile call it so on both architectures; the table of 64-bit ARM has another name.
-const STAT: &str = "newfstatat";
+const NEWFSTATAT: &str = "newfstatat";
 
 /// An architecture, written as the OCI runtime specification does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,12 +27,12 @@ impl Arch {
     /// The one of an `AUDIT_ARCH_*`; `None`: no guest of ours has it.
     #[must_use]
     pub fn from_audit(value: u32) -> Option<Self> {
-        Self::ALL.into_iter().find(|arch| arch.audit() == value)
+        Self::ALL.into_iter().find(|arch| arch.audit_arch() == value)
     }
 
     /// Its `AUDIT_ARCH_*`.
     #[must_use]
-    pub fn audit(self) -> u32 {
+    pub fn audit_arch(self) -> u32 {
         match self {
             Self::X86_64 => X86_64,
             Self::Aarch64 => AARCH64,
@@ -50,16 +50,16 @@ impl Arch {
 
     /// The name of a call, or its number where this build knows none.
     #[must_use]
-    pub fn name(self, number: u32) -> String {
+    pub fn syscall_name(self, number: u32) -> String {
         self.known_name(number).map_or_else(|| number.to_string(), str::to_owned)
     }
 
     /// The number of a call; `None`: this architecture has no such call.
     #[must_use]
-    pub fn number(self, name: &str) -> Option<u32> {
+    pub fn syscall_number(self, name: &str) -> Option<u32> {
         let number = match (self, name) {
             (Self::X86_64, _) => x86_64::Sysno::from_str(name).ok()?.id(),
-            (Self::Aarch64, STAT) => aarch64::Sysno::fstatat.id(),
+            (Self::Aarch64, NEWFSTATAT) => aarch64::Sysno::fstatat.id(),
             (Self::Aarch64, "fstatat") => return None,
             (Self::Aarch64, _) => aarch64::Sysno::from_str(name).ok()?.id(),
         };
@@ -71,13 +71,13 @@ impl Arch {
         match self {
             Self::X86_64 => x86_64::Sysno::new(number).map(|call| call.name()),
             Self::Aarch64 => {
-                aarch64::Sysno::new(number).map(|call| if call.name() == "fstatat" { STAT } else { call.name() })
+                aarch64::Sysno::new(number).map(|call| if call.name() == "fstatat" { NEWFSTATAT } else { call.name() })
             }
         }
     }
 
     /// From which number on calls are another architecture's in disguise.
-    pub(super) fn foreign_from(self) -> Option<u32> {
+    pub(super) fn foreign_abi_start(self) -> Option<u32> {
         match self {
             Self::X86_64 => Some(X32),
             Self::Aarch64 => None,
@@ -86,6 +86,6 @@ impl Arch {
 }
 
 /// Whether any architecture has a call of this name.
-pub(super) fn is_call(name: &str) -> bool {
-    Arch::ALL.iter().any(|arch| arch.number(name).is_some())
+pub(super) fn is_syscall(name: &str) -> bool {
+    Arch::ALL.iter().any(|arch| arch.syscall_number(name).is_some())
 }

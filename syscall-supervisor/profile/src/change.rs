@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::seccomp::{Condition, Operator};
-use super::tables::{RISKS, SHELLS, WRITABLE, is_never};
+use super::tables::{RISKY_SYSCALLS, SHELLS, WRITABLE_DIRS, is_always_denied};
 use super::{Profile, Program};
 
 /// Who must approve.
@@ -33,7 +33,7 @@ impl Role {
 /// What a change is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum ChangeKind {
     /// A system call.
     Call,
     /// A program that may be started.
@@ -42,7 +42,7 @@ pub enum Kind {
     Execute,
 }
 
-impl Kind {
+impl ChangeKind {
     /// Its name, as in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -60,7 +60,7 @@ pub struct Change {
     /// Whether it becomes allowed.
     pub added: bool,
     /// What it is about.
-    pub kind: Kind,
+    pub kind: ChangeKind,
     /// What exactly, for people.
     pub what: String,
     /// Why somebody responsible for security must approve it; empty: the app's owner may.
@@ -83,13 +83,13 @@ impl Change {
 #[must_use]
 pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
     let (before, after) = (live.map(grants).unwrap_or_default(), grants(next));
-    let added = after.iter().filter(|grant| !grant.is_within(&before)).map(|grant| grant.change(true));
-    let removed = before.iter().filter(|grant| !grant.is_within(&after)).map(|grant| grant.change(false));
+    let added = after.iter().filter(|grant| !grant.is_covered_by(&before)).map(|grant| grant.to_change(true));
+    let removed = before.iter().filter(|grant| !grant.is_covered_by(&after)).map(|grant| grant.to_change(false));
     added.chain(removed).collect()
 }
 
 /// The roles that must approve these changes.
-pub(super) fn roles(changes: &[Change]) -> BTreeSet<Role> {
+pub(super) fn required_roles(changes: &[Change]) -> BTreeSet<Role> {
     changes.iter().filter_map(Change::role).collect()
 }
 
@@ -105,7 +105,7 @@ enum Grant<'a> {
 fn grants(profile: &Profile) -> BTreeSet<Grant<'_>> {
     let rules = profile.seccomp.syscalls.iter();
     let calls = rules.flat_map(|rule| rule.names.iter().map(move |name| Grant::Call(name, &rule.args)));
-    let calls = calls.filter(|grant| !matches!(grant, Grant::Call(name, _) if is_never(name)));
+    let calls = calls.filter(|grant| !matches!(grant, Grant::Call(name, _) if is_always_denied(name)));
     let programs = profile.nova.programs.iter().map(Grant::Program);
     let execute = profile.nova.execute.iter().map(|path| Grant::Execute(path));
     let anywhere = profile.nova.execute.is_empty().then_some(Grant::ExecuteAnywhere);
@@ -113,36 +113,36 @@ fn grants(profile: &Profile) -> BTreeSet<Grant<'_>> {
 }
 
 impl Grant<'_> {
-    fn is_within(&self, all: &BTreeSet<Self>) -> bool {
-        let by_a_wider_one = match self {
-            Self::Call(name, _) => all.contains(&Grant::Call(name, &[])),
-            Self::Execute(path) => all.iter().any(|wider| match wider {
-                Grant::Execute(folder) => Path::new(path).starts_with(folder),
+    fn is_covered_by(&self, grants: &BTreeSet<Self>) -> bool {
+        let has_wider_grant = match self {
+            Self::Call(name, _) => grants.contains(&Grant::Call(name, &[])),
+            Self::Execute(path) => grants.iter().any(|wider| match wider {
+                Grant::Execute(dir) => Path::new(path).starts_with(dir),
                 Grant::ExecuteAnywhere => true,
                 Grant::Call(..) | Grant::Program(_) => false,
             }),
             Self::Program(_) | Self::ExecuteAnywhere => false,
         };
-        by_a_wider_one || all.contains(self)
+        has_wider_grant || grants.contains(self)
     }
 
-    fn change(&self, added: bool) -> Change {
-        let (kind, what) = match self {
-            Self::Call(name, conditions) => (Kind::Call, shown(name, conditions)),
-            Self::Program(Program { path, sha256 }) => (Kind::Program, format!("{path} sha256:{sha256}")),
-            Self::Execute(path) => (Kind::Execute, (*path).to_owned()),
-            Self::ExecuteAnywhere => (Kind::Execute, "anywhere".to_owned()),
+    fn to_change(&self, added: bool) -> Change {
+        let (kind, description) = match self {
+            Self::Call(name, conditions) => (ChangeKind::Call, format_syscall(name, conditions)),
+            Self::Program(Program { path, sha256 }) => (ChangeKind::Program, format!("{path} sha256:{sha256}")),
+            Self::Execute(path) => (ChangeKind::Execute, (*path).to_owned()),
+            Self::ExecuteAnywhere => (ChangeKind::Execute, "anywhere".to_owned()),
         };
-        Change { added, kind, what, risk: self.risk().unwrap_or_default().to_owned() }
+        Change { added, kind, what: description, risk: self.risk().unwrap_or_default().to_owned() }
     }
 
     fn risk(&self) -> Option<&'static str> {
         match self {
             Self::Call("socket", conditions) => {
-                let why = "makes sockets of other kinds too: raw, MPTCP, SCTP or netlink ones";
-                (!is_usual_socket(conditions)).then_some(why)
+                let reason = "makes sockets of other kinds too: raw, MPTCP, SCTP or netlink ones";
+                (!is_common_socket(conditions)).then_some(reason)
             }
-            Self::Call(name, _) => RISKS.iter().find(|(call, _)| call == name).map(|(_, why)| *why),
+            Self::Call(name, _) => RISKY_SYSCALLS.iter().find(|(call, _)| call == name).map(|(_, reason)| *reason),
             Self::Program(program) => is_shell(&program.path).then_some("runs whatever it is told to"),
             Self::Execute(path) => is_writable(path).then_some("the app may be able to write there"),
             Self::ExecuteAnywhere => {
@@ -153,13 +153,13 @@ impl Grant<'_> {
 }
 
 /// Streams and datagrams between processes and over IP, and questions to the kernel about addresses, which C libraries ask.
-fn is_usual_socket(conditions: &[Condition]) -> bool {
-    let of = |index| conditions.iter().find(|condition| condition.index == index);
-    let Some(family) = of(0).filter(|condition| condition.op == Operator::Equal) else { return false };
-    let Some(kind) = of(1).filter(|kind| kind.op == Operator::MaskedEqual && kind.value & 0xf == 0xf) else {
+fn is_common_socket(conditions: &[Condition]) -> bool {
+    let argument = |index| conditions.iter().find(|condition| condition.index == index);
+    let Some(family) = argument(0).filter(|condition| condition.op == Operator::Equal) else { return false };
+    let Some(kind) = argument(1).filter(|kind| kind.op == Operator::MaskedEqual && kind.value & 0xf == 0xf) else {
         return false;
     };
-    let protocol = of(2).filter(|condition| condition.op == Operator::Equal).map(|condition| condition.value);
+    let protocol = argument(2).filter(|condition| condition.op == Operator::Equal).map(|condition| condition.value);
     matches!(
         (family.value, kind.value_two & 0xf, protocol),
         // AF_UNIX with SOCK_STREAM, SOCK_DGRAM or SOCK_SEQPACKET.
@@ -175,27 +175,27 @@ fn is_usual_socket(conditions: &[Condition]) -> bool {
 
 /// Whether a path is one of the folders, or below one. Everything is below the root, which counts only as itself.
 pub(super) fn is_writable(path: &str) -> bool {
-    WRITABLE.iter().any(|folder| path == *folder || *folder != "/" && Path::new(path).starts_with(folder))
+    WRITABLE_DIRS.iter().any(|dir| path == *dir || *dir != "/" && Path::new(path).starts_with(dir))
 }
 
 fn is_shell(path: &str) -> bool {
     let file = path.rsplit('/').next().unwrap_or_default();
-    let name = file.split(|letter: char| !letter.is_ascii_alphabetic()).next().unwrap_or_default();
+    let name = file.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
     SHELLS.contains(&name)
 }
 
 /// A call as people write it: `socket(0 == 2, 1 & 0xf == 1)`.
-fn shown(name: &str, conditions: &[Condition]) -> String {
+fn format_syscall(name: &str, conditions: &[Condition]) -> String {
     if conditions.is_empty() {
         return name.to_owned();
     }
-    let all: Vec<String> = conditions.iter().map(condition).collect();
-    format!("{name}({})", all.join(", "))
+    let formatted: Vec<String> = conditions.iter().map(condition).collect();
+    format!("{name}({})", formatted.join(", "))
 }
 
 fn condition(condition: &Condition) -> String {
     let Condition { index, value, value_two, op } = condition;
-    let sign = match op {
+    let operator = match op {
         Operator::NotEqual => "!=",
         Operator::Less => "<",
         Operator::AtMost => "<=",
@@ -204,5 +204,5 @@ fn condition(condition: &Condition) -> String {
         Operator::Greater => ">",
         Operator::MaskedEqual => return format!("{index} & {value:#x} == {value_two:#x}"),
     };
-    format!("{index} {sign} {value}")
+    format!("{index} {operator} {value}")
 }

@@ -1,31 +1,31 @@
 //! Whether a call that waits in a guest may go on.
 
-use nova_proto::syscalls::never::{self, ABSENT, REFUSED};
-use nova_proto::syscalls::{Call, File, Start};
+use nova_proto::syscalls::never::{self, ENOSYS, EPERM};
+use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget};
 
 use super::Profile;
 use super::arch::Arch;
-use super::letters::is_plain;
-use super::tables::is_never;
+use super::letters::is_printable_char;
+use super::tables::is_always_denied;
 
 /// ENOENT
-const NOT_FOUND: u16 = 2;
+const ENOENT: u16 = 2;
 /// Calls that start programs.
-pub(super) const STARTS: [&str; 2] = ["execve", "execveat"];
+pub(super) const EXEC_SYSCALLS: [&str; 2] = ["execve", "execveat"];
 
 /// What becomes of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub struct Decision {
+pub struct SyscallDecision {
     /// 0: it goes on. Otherwise it fails with this error.
     pub errno: u16,
     /// Why.
-    pub reason: Reason,
+    pub reason: SyscallReason,
 }
 
 /// Why a call goes on or fails: a closed set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
+pub enum SyscallReason {
     /// The profile allows it.
     Listed,
     /// The app is being recorded.
@@ -46,7 +46,7 @@ pub enum Reason {
     UnknownCall,
 }
 
-impl Reason {
+impl SyscallReason {
     /// All of them.
     pub const ALL: [Self; 9] = [
         Self::Listed,
@@ -77,104 +77,104 @@ impl Reason {
     }
 }
 
-impl Decision {
+impl SyscallDecision {
     /// Whether the call goes on.
     #[must_use]
     pub fn is_allowed(self) -> bool {
         self.errno == 0
     }
 
-    fn allow(reason: Reason) -> Self {
+    fn allow(reason: SyscallReason) -> Self {
         Self { errno: 0, reason }
     }
 
-    fn refuse(reason: Reason) -> Self {
-        Self { errno: REFUSED, reason }
+    fn deny(reason: SyscallReason) -> Self {
+        Self { errno: EPERM, reason }
     }
 }
 
 impl Profile {
     /// Decides a call that waits.
-    pub fn decide(&self, call: &Call) -> Decision {
-        let arch = match possible(call) {
+    pub fn decide(&self, call: &PendingCall) -> SyscallDecision {
+        let arch = match precheck(call) {
             Ok(arch) if self.seccomp.architectures.contains(&arch) => arch,
-            Ok(_) => return Decision::refuse(Reason::ForeignArch),
-            Err(refused) => return refused,
+            Ok(_) => return SyscallDecision::deny(SyscallReason::ForeignArch),
+            Err(denial) => return denial,
         };
         if !self.seccomp.allows(arch, call.number, &call.registers) {
-            return Decision::refuse(Reason::CallNotListed);
+            return SyscallDecision::deny(SyscallReason::CallNotListed);
         }
-        if is_start(arch, call) { self.decide_start(call.start.as_ref()) } else { Decision::allow(Reason::Listed) }
+        if is_exec(arch, call) { self.decide_exec(call.exec.as_ref()) } else { SyscallDecision::allow(SyscallReason::Listed) }
     }
 
     /// Every file that the kernel would read to start it must be listed.
-    fn decide_start(&self, start: Option<&Start>) -> Decision {
-        let Some(start) = start else { return Decision::refuse(Reason::Unreadable) };
-        if start.files.is_empty() {
+    fn decide_exec(&self, target: Option<&ExecTarget>) -> SyscallDecision {
+        let Some(target) = target else { return SyscallDecision::deny(SyscallReason::Unreadable) };
+        if target.files.is_empty() {
             // Whoever looks for a program in the folders of PATH goes on to the next one for this error only.
-            return Decision { errno: NOT_FOUND, reason: Reason::NoBackingFile };
+            return SyscallDecision { errno: ENOENT, reason: SyscallReason::NoBackingFile };
         }
-        let mut reasons = start.files.iter().map(|file| self.judge(file));
-        match reasons.find(|reason| *reason != Reason::Listed) {
-            Some(reason) => Decision::refuse(reason),
-            None => Decision::allow(Reason::Listed),
+        let mut reasons = target.files.iter().map(|file| self.check_exec_file(file));
+        match reasons.find(|reason| *reason != SyscallReason::Listed) {
+            Some(reason) => SyscallDecision::deny(reason),
+            None => SyscallDecision::allow(SyscallReason::Listed),
         }
     }
 
-    fn judge(&self, file: &File) -> Reason {
+    fn check_exec_file(&self, file: &ExecFile) -> SyscallReason {
         let Some(sha256) = file.sha256 else {
-            return if file.path.is_empty() { Reason::NoBackingFile } else { Reason::Unreadable };
+            return if file.path.is_empty() { SyscallReason::NoBackingFile } else { SyscallReason::Unreadable };
         };
         if file.path.is_empty() {
-            return Reason::NoBackingFile;
+            return SyscallReason::NoBackingFile;
         }
         let sha256 = hex::encode(sha256);
-        let is_it = |path: &str, hash: &str| path.as_bytes() == file.path && hash == sha256;
-        let is_listed = self.nova.programs.iter().any(|program| is_it(&program.path, &program.sha256));
-        if is_listed { Reason::Listed } else { Reason::ProgramNotListed }
+        let matches_file = |path: &str, hash: &str| path.as_bytes() == file.path && hash == sha256;
+        let is_listed = self.nova.programs.iter().any(|program| matches_file(&program.path, &program.sha256));
+        if is_listed { SyscallReason::Listed } else { SyscallReason::ProgramNotListed }
     }
 }
 
 /// Decides a call of an app that is being recorded: only what no profile can allow is refused.
-pub fn decide_while_recording(call: &Call) -> Decision {
-    match possible(call) {
+pub fn decide_while_recording(call: &PendingCall) -> SyscallDecision {
+    match precheck(call) {
         // The guest could not inspect this exec and has failed it.
-        Ok(arch) if is_start(arch, call) && call.start.is_none() => Decision::refuse(Reason::Unreadable),
-        Ok(_) => Decision::allow(Reason::Recorded),
-        Err(refused) => refused,
+        Ok(arch) if is_exec(arch, call) && call.exec.is_none() => SyscallDecision::deny(SyscallReason::Unreadable),
+        Ok(_) => SyscallDecision::allow(SyscallReason::Recorded),
+        Err(denial) => denial,
     }
 }
 
 /// Whether some profile could allow this call: it has a name to list, and so has every file that it would start.
 #[must_use]
-pub fn could_allow(call: &Call) -> bool {
-    let name = possible(call).ok().and_then(|arch| arch.known_name(call.number));
-    let Some(name) = name.filter(|name| !is_never(name)) else { return false };
-    let can_start = |start: &Start| !start.files.is_empty() && start.files.iter().all(can_be_listed);
-    !STARTS.contains(&name) || call.start.as_ref().is_some_and(can_start)
+pub fn could_allow(call: &PendingCall) -> bool {
+    let name = precheck(call).ok().and_then(|arch| arch.known_name(call.number));
+    let Some(name) = name.filter(|name| !is_always_denied(name)) else { return false };
+    let is_listable = |target: &ExecTarget| !target.files.is_empty() && target.files.iter().all(can_be_listed);
+    !EXEC_SYSCALLS.contains(&name) || call.exec.as_ref().is_some_and(is_listable)
 }
 
 /// Profiles are plain text, and have a path and a hash of each program.
-fn can_be_listed(file: &File) -> bool {
-    let is_text = std::str::from_utf8(&file.path).is_ok_and(|path| path.chars().all(is_plain));
-    file.sha256.is_some() && !file.path.is_empty() && is_text
+fn can_be_listed(file: &ExecFile) -> bool {
+    let is_printable = std::str::from_utf8(&file.path).is_ok_and(|path| path.chars().all(is_printable_char));
+    file.sha256.is_some() && !file.path.is_empty() && is_printable
 }
 
-fn is_start(arch: Arch, call: &Call) -> bool {
-    arch.known_name(call.number).is_some_and(|name| STARTS.contains(&name))
+fn is_exec(arch: Arch, call: &PendingCall) -> bool {
+    arch.known_name(call.number).is_some_and(|name| EXEC_SYSCALLS.contains(&name))
 }
 
 /// The architecture of a call that is not refused whatever a profile says.
-fn possible(call: &Call) -> Result<Arch, Decision> {
-    let is_native = |arch: &Arch| arch.foreign_from().is_none_or(|first| call.number < first);
+fn precheck(call: &PendingCall) -> Result<Arch, SyscallDecision> {
+    let is_native = |arch: &Arch| arch.foreign_abi_start().is_none_or(|first| call.number < first);
     let arch = Arch::from_audit(call.arch).filter(is_native);
-    let arch = arch.ok_or(Decision { errno: ABSENT, reason: Reason::ForeignArch })?;
+    let arch = arch.ok_or(SyscallDecision { errno: ENOSYS, reason: SyscallReason::ForeignArch })?;
     // C libraries fall back to an older syscall only on ENOSYS. A recording gets it too, so that it contains the fallback.
     if arch.known_name(call.number).is_none() {
-        return Err(Decision { errno: ABSENT, reason: Reason::UnknownCall });
+        return Err(SyscallDecision { errno: ENOSYS, reason: SyscallReason::UnknownCall });
     }
-    match never::refusal(call.arch, call.number, &call.registers) {
-        Some(errno) => Err(Decision { errno, reason: Reason::NeverAllowed }),
+    match never::denial_errno(call.arch, call.number, &call.registers) {
+        Some(errno) => Err(SyscallDecision { errno, reason: SyscallReason::NeverAllowed }),
         None => Ok(arch),
     }
 }

@@ -2,7 +2,7 @@
 
 use nova_bundle::canonical::JsonError;
 use nova_bundle::detached::DetachedError;
-use nova_daemon::report::{Mistake, Report};
+use nova_daemon::report::{InvalidFieldError, Report};
 use thiserror::Error;
 
 use super::change::Role;
@@ -21,16 +21,16 @@ pub enum ProfileError {
     Yaml(#[from] Report),
     /// Something is missing or unknown.
     #[error("not of the right form: {0}; `nova-policy profile schema` prints what belongs there")]
-    Form(String),
+    Structure(String),
     /// Values that mean nothing or cannot work.
-    #[error("{}", list(.0))]
-    Mistakes(Vec<Mistake>),
+    #[error("{}", format_diagnostics(.0))]
+    Diagnostics(Vec<InvalidFieldError>),
     /// The signature cannot be used, or an approval's.
     #[error("{0}: {1}")]
     Signature(&'static str, DetachedError),
     /// It is somebody else's signature, or one over another profile.
     #[error("{0} of key {1} is not over this profile: sign or approve the file as it is now")]
-    OtherProfile(&'static str, String),
+    SignatureMismatch(&'static str, String),
     /// Approvals are missing.
     #[error("the change needs an approval of role {}: `nova-policy profile approve --role {}`", .0.as_str(), .0.as_str())]
     NotApproved(Role),
@@ -49,10 +49,10 @@ impl ProfileError {
         match self {
             Self::TooLarge => "too_large",
             Self::Json(_) | Self::Yaml(_) => "bad_text",
-            Self::Form(_) => "bad_form",
-            Self::Mistakes(_) => "mistakes",
+            Self::Structure(_) => "bad_form",
+            Self::Diagnostics(_) => "mistakes",
             Self::Signature(_, error) => error.reason(),
-            Self::OtherProfile(..) => "bad_signature",
+            Self::SignatureMismatch(..) => "bad_signature",
             Self::NotApproved(_) => "not_approved",
             Self::SameApprover(_) => "same_approver",
             Self::Mismatch(_) => "mismatch",
@@ -60,6 +60,6 @@ impl ProfileError {
     }
 }
 
-fn list(mistakes: &[Mistake]) -> String {
-    mistakes.iter().map(|mistake| format!("{}: {mistake}", mistake.key)).collect::<Vec<_>>().join("\n")
+fn format_diagnostics(diagnostics: &[InvalidFieldError]) -> String {
+    diagnostics.iter().map(|diagnostic| format!("{}: {diagnostic}", diagnostic.key)).collect::<Vec<_>>().join("\n")
 }

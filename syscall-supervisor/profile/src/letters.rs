@@ -3,10 +3,10 @@
 /// Whether a letter shows itself and does nothing else. Others drive a terminal, turn the order of letters around or are not seen at all, so
 /// that who must approve a profile does not see what is in it.
 #[must_use]
-pub fn is_plain(letter: char) -> bool {
+pub fn is_printable_char(c: char) -> bool {
     // What Unicode calls default ignorable, and what ends lines or stands around annotations.
-    let is_unseen = matches!(
-        letter,
+    let is_invisible = matches!(
+        c,
         '\u{ad}'
             | '\u{34f}'
             | '\u{61c}'
@@ -25,5 +25,5 @@ pub fn is_plain(letter: char) -> bool {
             | '\u{1d173}'..='\u{1d17a}'
             | '\u{e0000}'..='\u{e0fff}'
     );
-    !is_unseen && !letter.is_control()
+    !is_invisible && !c.is_control()
 }

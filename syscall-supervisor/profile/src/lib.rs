@@ -34,22 +34,22 @@ use serde::{Deserialize, Serialize};
 
 pub use approval::{Approval, approve};
 pub use arch::Arch;
-pub use change::{Change, Kind, Role, compare};
-pub use decide::{Decision, Reason, could_allow, decide_while_recording};
+pub use change::{Change, ChangeKind, Role, compare};
+pub use decide::{SyscallDecision, SyscallReason, could_allow, decide_while_recording};
 pub use error::ProfileError;
 pub use filter::{filter_for_vmm, plan_for_recording};
-pub use formats::{Imported, export_oci, export_spo, import};
-pub use letters::is_plain;
-pub use propose::{OUTAGES, Proposal, Subject, propose};
+pub use formats::{ImportedSeccomp, export_oci, export_spo, import};
+pub use letters::is_printable_char;
+pub use propose::{OUTAGE_REASONS, Proposal, ProposalOptions, propose};
 pub use schema::schema;
 pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};
-pub use signed::{Approvers, Verified, sign, verify};
-pub use tables::{is_never, telling};
+pub use signed::{ApproverKeys, VerifiedProfile, sign, verify};
+pub use tables::{is_always_denied, significant_args};
 
 /// The version of the layout that this build reads and writes.
 pub const VERSION: u32 = 1;
 /// Largest file with a profile, in bytes.
-pub const MAX_FILE: usize = 1024 * 1024;
+pub const MAX_FILE_BYTES: usize = 1024 * 1024;
 
 /// What one app may do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,13 +68,13 @@ pub struct Profile {
     /// Calls that are allowed, as container runtimes read them.
     pub seccomp: Seccomp,
     /// What container runtimes have no place for.
-    pub nova: Extension,
+    pub nova: NovaExtension,
 }
 
 /// The part of a profile that only nova knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Extension {
+pub struct NovaExtension {
     /// Programs that may be started, and the interpreters of scripts.
     pub programs: Vec<Program>,
     /// Files and folders in which the kernel lets anything be executed at all (Landlock). What does not exist is left out.
@@ -97,7 +97,7 @@ impl Profile {
     /// # Errors
     /// All that is wrong with it, and what to do.
     pub fn parse(text: &[u8]) -> Result<Self, ProfileError> {
-        let profile: Self = read(text)?;
+        let profile: Self = parse_strict_json(text)?;
         check::check(&profile)?;
         Ok(profile)
     }
@@ -119,10 +119,10 @@ impl Profile {
 }
 
 /// Reads strict JSON: no member twice and none that is not known.
-fn read<T: DeserializeOwned>(text: &[u8]) -> Result<T, ProfileError> {
-    if text.len() > MAX_FILE {
+fn parse_strict_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ProfileError> {
+    if text.len() > MAX_FILE_BYTES {
         return Err(ProfileError::TooLarge);
     }
     Json::parse(text)?;
-    serde_json::from_slice(text).map_err(|error| ProfileError::Form(error.to_string()))
+    serde_json::from_slice(text).map_err(|error| ProfileError::Structure(error.to_string()))
 }

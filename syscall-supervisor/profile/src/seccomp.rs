@@ -8,7 +8,7 @@ use super::arch::Arch;
 use super::tables;
 
 /// Registers that a call has.
-pub(super) const REGISTERS: usize = 6;
+pub(super) const SYSCALL_ARG_COUNT: usize = 6;
 
 /// Calls that are allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Seccomp {
 pub enum DefaultAction {
     /// They fail.
     #[serde(rename = "SCMP_ACT_ERRNO")]
-    Refuse,
+    Errno,
 }
 
 /// What a rule does.
@@ -97,12 +97,12 @@ fn is_zero(value: &u64) -> bool {
 }
 
 /// The ways in which a call is allowed: each is a list of conditions that hold together. An empty one always holds, and is then the only one.
-pub(super) type Ways<'a> = Vec<&'a [Condition]>;
+pub(super) type Alternatives<'a> = Vec<&'a [Condition]>;
 
 impl Seccomp {
     /// Nothing is allowed yet.
     pub(super) fn empty(architectures: Vec<Arch>) -> Self {
-        Self { default_action: DefaultAction::Refuse, architectures, syscalls: Vec::new() }
+        Self { default_action: DefaultAction::Errno, architectures, syscalls: Vec::new() }
     }
 
     /// Allows a call under these conditions too.
@@ -119,19 +119,19 @@ impl Seccomp {
     }
 
     /// What is allowed on an architecture, by number; never what no profile can allow.
-    pub(super) fn allowed(&self, arch: Arch) -> BTreeMap<u32, Ways<'_>> {
-        let mut allowed: BTreeMap<u32, Ways<'_>> = BTreeMap::new();
+    pub(super) fn allowed(&self, arch: Arch) -> BTreeMap<u32, Alternatives<'_>> {
+        let mut allowed: BTreeMap<u32, Alternatives<'_>> = BTreeMap::new();
         if !self.architectures.contains(&arch) {
             return allowed;
         }
-        for rule in self.syscalls.iter().filter(|rule| rule.args.len() <= REGISTERS) {
-            let names = rule.names.iter().filter(|name| !tables::is_never(name));
-            for number in names.filter_map(|name| arch.number(name)) {
-                let ways = allowed.entry(number).or_default();
+        for rule in self.syscalls.iter().filter(|rule| rule.args.len() <= SYSCALL_ARG_COUNT) {
+            let names = rule.names.iter().filter(|name| !tables::is_always_denied(name));
+            for number in names.filter_map(|name| arch.syscall_number(name)) {
+                let alternatives = allowed.entry(number).or_default();
                 if rule.args.is_empty() {
-                    *ways = vec![rule.args.as_slice()];
-                } else if !ways.iter().any(|way| way.is_empty()) {
-                    ways.push(&rule.args);
+                    *alternatives = vec![rule.args.as_slice()];
+                } else if !alternatives.iter().any(|conditions| conditions.is_empty()) {
+                    alternatives.push(&rule.args);
                 }
             }
         }
@@ -139,11 +139,11 @@ impl Seccomp {
     }
 
     /// Whether a call is allowed with these registers.
-    pub(super) fn allows(&self, arch: Arch, number: u32, registers: &[u64; REGISTERS]) -> bool {
-        let Some(name) = arch.known_name(number).filter(|name| !tables::is_never(name)) else { return false };
+    pub(super) fn allows(&self, arch: Arch, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
+        let Some(name) = arch.known_name(number).filter(|name| !tables::is_always_denied(name)) else { return false };
         self.architectures.contains(&arch)
             && self.syscalls.iter().any(|rule| {
-                rule.args.len() <= REGISTERS
+                rule.args.len() <= SYSCALL_ARG_COUNT
                     && rule.names.iter().any(|listed| listed == name)
                     && rule.args.iter().all(|condition| condition.holds(registers))
             })
@@ -153,7 +153,7 @@ impl Seccomp {
 impl Condition {
     /// Whether it holds.
     #[must_use]
-    pub fn holds(&self, registers: &[u64; REGISTERS]) -> bool {
+    pub fn holds(&self, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
         let Some(register) = registers.get(usize::from(self.index)) else { return false };
         let width = if self.ignores_high_bits() { u32::MAX.into() } else { u64::MAX };
         let (register, value) = (register & width, self.value & width);

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use nova_bundle::detached::Detached;
+use nova_bundle::detached::DetachedSignature;
 use nova_bundle::{SigningKey, VerifyKeys, detached};
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 use serde::{Deserialize, Serialize};
 
 use super::approval::{Approval, Approver};
 use super::change::{self, Role};
 use super::error::ProfileError;
-use super::{Profile, check, read, tables};
+use super::{Profile, check, parse_strict_json, tables};
 
 /// Set apart from every other thing that such a key may sign.
-const TYPE: &str = "nova-profile+jws";
+const JWS_TYPE: &str = "nova-profile+jws";
 /// What to call it in messages.
-const WHAT: &str = "signature";
+const DOCUMENT_NAME: &str = "signature";
 
 /// A profile whose signature was checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifiedProfile {
     /// The profile.
     pub profile: Profile,
     /// [`Profile::sha256`]
@@ -27,12 +27,12 @@ pub struct Verified {
     /// Who approved it: `owner:<key id>`, `security:<key id>`.
     pub approvals: Vec<String>,
     /// Hashes of the profiles whose approvals it builds on, the first one first. When one of them is revoked, so is this.
-    pub from: Vec<String>,
+    pub ancestors: Vec<String>,
 }
 
 /// Who may approve in which role.
 #[derive(Debug, Clone, Copy)]
-pub struct Approvers<'a> {
+pub struct ApproverKeys<'a> {
     /// Keys of the apps' owners.
     pub owners: &'a VerifyKeys,
     /// Keys of those who answer for security.
@@ -41,7 +41,7 @@ pub struct Approvers<'a> {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct SignedFile {
     profile: Profile,
     approvals: Vec<String>,
     from: Vec<String>,
@@ -50,7 +50,7 @@ struct File {
 
 /// What is signed; the order of members is part of the format.
 #[derive(Serialize)]
-struct Signed<'a> {
+struct SignedPayload<'a> {
     profile: &'a str,
     approvals: &'a [String],
     from: &'a [String],
@@ -63,36 +63,36 @@ struct Signed<'a> {
 /// When an approval is missing or does not count, or the profile cannot follow the live one.
 pub fn sign(
     profile: &Profile,
-    live: Option<&Verified>,
+    live: Option<&VerifiedProfile>,
     approvals: &[Approval],
-    approvers: Approvers<'_>,
+    approvers: ApproverKeys<'_>,
     key: &SigningKey,
     key_id: &str,
 ) -> Result<String, ProfileError> {
     check::check(profile)?;
-    nothing_in_vain(profile)?;
-    follows(profile, live)?;
+    check_no_denied_syscalls(profile)?;
+    check_successor(profile, live)?;
     let mut checked: Vec<Approver<'_>> = Vec::new();
     for approval in approvals {
-        let may = if approval.role == Role::Owner { approvers.owners } else { approvers.security };
-        let by = approval.check(profile, may)?;
-        if checked.iter().any(|other| other.role != by.role && other.is_same(&by)) {
-            return Err(ProfileError::SameApprover(by.key_id().to_owned()));
+        let keys = if approval.role == Role::Owner { approvers.owners } else { approvers.security };
+        let approver = approval.verify(profile, keys)?;
+        if checked.iter().any(|other| other.role != approver.role && other.is_same_signer(&approver)) {
+            return Err(ProfileError::SameApprover(approver.key_id().to_owned()));
         }
-        checked.push(by);
+        checked.push(approver);
     }
-    let given: BTreeSet<_> = checked.iter().map(|by| (by.role, by.key_id())).collect();
-    let needed = change::roles(&change::compare(live.map(|live| &live.profile), profile));
-    let is_missing = |role: &&Role| !given.iter().any(|(had, _)| had == *role);
+    let given: BTreeSet<_> = checked.iter().map(|approver| (approver.role, approver.key_id())).collect();
+    let needed = change::required_roles(&change::compare(live.map(|live| &live.profile), profile));
+    let is_missing = |role: &&Role| !given.iter().any(|(approved_role, _)| approved_role == *role);
     if let Some(role) = needed.iter().find(is_missing) {
         return Err(ProfileError::NotApproved(*role));
     }
-    let approvals: Vec<String> = given.iter().map(|(role, by)| format!("{}:{by}", role.as_str())).collect();
-    let from: Vec<String> =
-        live.map(|live| live.from.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
-    let jws = detached::sign(TYPE, &payload(&profile.sha256(), &approvals, &from), key, key_id);
-    let jws = jws.map_err(|error| ProfileError::Signature(WHAT, error))?;
-    let file = File { profile: profile.clone(), approvals, from, jws };
+    let approvals: Vec<String> = given.iter().map(|(role, approver_id)| format!("{}:{approver_id}", role.as_str())).collect();
+    let ancestors: Vec<String> =
+        live.map(|live| live.ancestors.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
+    let jws = detached::sign(JWS_TYPE, &payload(&profile.sha256(), &approvals, &ancestors), key, key_id);
+    let jws = jws.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
+    let file = SignedFile { profile: profile.clone(), approvals, from: ancestors, jws };
     // Plain texts and numbers always have a JSON form.
     Ok(serde_json::to_string_pretty(&file).unwrap_or_default() + "\n")
 }
@@ -101,48 +101,48 @@ pub fn sign(
 ///
 /// # Errors
 /// When it is not a profile that one of `keys` signed.
-pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<Verified, ProfileError> {
-    let File { profile, approvals, from, jws } = read(text)?;
-    let signature = Detached::read(TYPE, &jws, keys).map_err(|error| ProfileError::Signature(WHAT, error))?;
+pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<VerifiedProfile, ProfileError> {
+    let SignedFile { profile, approvals, from, jws } = parse_strict_json(text)?;
+    let signature = DetachedSignature::parse(JWS_TYPE, &jws, keys).map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
     let sha256 = profile.sha256();
-    if !signature.is_over(&payload(&sha256, &approvals, &from)) {
-        return Err(ProfileError::OtherProfile(WHAT, signature.key_id));
+    if !signature.verifies(&payload(&sha256, &approvals, &from)) {
+        return Err(ProfileError::SignatureMismatch(DOCUMENT_NAME, signature.key_id));
     }
     check::check(&profile)?;
-    Ok(Verified { profile, sha256, approvals, from })
+    Ok(VerifiedProfile { profile, sha256, approvals, ancestors: from })
 }
 
 /// What is refused anyway must not stand in a profile as if it were allowed.
-fn nothing_in_vain(profile: &Profile) -> Result<(), ProfileError> {
-    let names = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).filter(|name| tables::is_never(name));
-    let mistakes: Vec<Mistake> = names
+fn check_no_denied_syscalls(profile: &Profile) -> Result<(), ProfileError> {
+    let names = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).filter(|name| tables::is_always_denied(name));
+    let diagnostics: Vec<InvalidFieldError> = names
         .map(|name| {
-            let problem = format!("{name} is refused whatever a profile says");
-            Mistake::new("seccomp.syscalls.names", problem, "remove it; an app that needs it cannot run here")
+            let message = format!("{name} is refused whatever a profile says");
+            InvalidFieldError::new("seccomp.syscalls.names", message, "remove it; an app that needs it cannot run here")
         })
         .collect();
-    if mistakes.is_empty() { Ok(()) } else { Err(ProfileError::Mistakes(mistakes)) }
+    if diagnostics.is_empty() { Ok(()) } else { Err(ProfileError::Diagnostics(diagnostics)) }
 }
 
-fn follows(profile: &Profile, live: Option<&Verified>) -> Result<(), ProfileError> {
-    let Some(Verified { profile: live, .. }) = live else { return Ok(()) };
+fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<(), ProfileError> {
+    let Some(VerifiedProfile { profile: live, .. }) = live else { return Ok(()) };
     if (&live.tenant, &live.workload) != (&profile.tenant, &profile.workload) {
-        let whose = format!("the live profile is of workload {} of tenant {}", live.workload, live.tenant);
-        return Err(ProfileError::Mismatch(format!("{whose}: name the file of {}", profile.workload)));
+        let message = format!("the live profile is of workload {} of tenant {}", live.workload, live.tenant);
+        return Err(ProfileError::Mismatch(format!("{message}: name the file of {}", profile.workload)));
     }
     // Nodes have seen a higher serial than that of an old profile's successor: what was taken away since does not come back.
     let next = live.serial.saturating_add(1);
     if profile.serial != next {
-        let other = format!("serial {} does not follow {}, that of the live profile", profile.serial, live.serial);
+        let message = format!("serial {} does not follow {}, that of the live profile", profile.serial, live.serial);
         let remedy = format!(
             "write {next}, name the profile that is live now, or sign without one and with approvals for everything"
         );
-        return Err(ProfileError::Mismatch(format!("{other}: {remedy}")));
+        return Err(ProfileError::Mismatch(format!("{message}: {remedy}")));
     }
     Ok(())
 }
 
-fn payload(sha256: &str, approvals: &[String], from: &[String]) -> Vec<u8> {
+fn payload(sha256: &str, approvals: &[String], ancestors: &[String]) -> Vec<u8> {
     // Plain texts always have a JSON form.
-    serde_json::to_vec(&Signed { profile: sha256, approvals, from }).unwrap_or_default()
+    serde_json::to_vec(&SignedPayload { profile: sha256, approvals, from: ancestors }).unwrap_or_default()
 }

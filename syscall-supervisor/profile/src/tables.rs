@@ -1,18 +1,18 @@
 //! What is decided about calls before anybody writes a profile: tables, each row with its reason. What no profile can allow is in
 //! [`nova_proto::syscalls::never`], since guests refuse it too.
 
-use nova_proto::syscalls::never::{GUARDS, NEVER, When};
+use nova_proto::syscalls::never::{GUARDS, ALWAYS_DENIED, ArgumentCondition};
 
 /// Whether a call is refused whatever a profile says and whatever its registers have.
 #[must_use]
-pub fn is_never(call: &str) -> bool {
-    let is_guarded = GUARDS.iter().any(|guard| guard.call.name == call && guard.when == When::Always);
-    is_guarded || NEVER.iter().any(|never| never.name == call)
+pub fn is_always_denied(call: &str) -> bool {
+    let is_guarded = GUARDS.iter().any(|guard| guard.call.name == call && guard.condition == ArgumentCondition::Always);
+    is_guarded || ALWAYS_DENIED.iter().any(|denied| denied.name == call)
 }
 
 /// What every program does all the time and what opens nothing new: allowed in the kernel while an app is recorded, and in every
 /// profile that comes of it.
-pub(super) const BASELINE: [&str; 105] = [
+pub(super) const BASELINE_SYSCALLS: [&str; 105] = [
     "access",
     "arch_prctl",
     "brk",
@@ -121,7 +121,7 @@ pub(super) const BASELINE: [&str; 105] = [
 ];
 
 /// Calls that somebody responsible for security must approve, and why.
-pub(super) const RISKS: [(&str, &str); 23] = [
+pub(super) const RISKY_SYSCALLS: [(&str, &str); 23] = [
     ("chroot", "gives paths another meaning: a listed program then starts with other libraries"),
     ("seccomp", "lets the app put filters of its own over those of its profile"),
     ("personality", "can switch off protections of memory"),
@@ -148,7 +148,7 @@ pub(super) const RISKS: [(&str, &str); 23] = [
 ];
 
 /// Calls whose registers say what they are about, with the bits of each register that do. A recorded call is allowed as it was made.
-const TELLING: [(&str, &[(u8, u64)]); 2] = [
+const SIGNIFICANT_ARGS: [(&str, &[(u8, u64)]); 2] = [
     // Family; type without SOCK_CLOEXEC and SOCK_NONBLOCK; protocol.
     ("socket", &[(0, u64::MAX), (1, 0xf), (2, u64::MAX)]),
     ("personality", &[(0, u64::MAX)]),
@@ -157,8 +157,8 @@ const TELLING: [(&str, &[(u8, u64)]); 2] = [
 /// Registers of a call that say what it is about, each with the bits that count; none: the name says enough. A log should have the
 /// registers of calls that have any here.
 #[must_use]
-pub fn telling(call: &str) -> &'static [(u8, u64)] {
-    TELLING.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
+pub fn significant_args(call: &str) -> &'static [(u8, u64)] {
+    SIGNIFICANT_ARGS.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
 }
 
 /// Programs that run whatever they are told to, by the start of their file name up to a digit, a dot or a dash: shells, interpreters, and
@@ -174,7 +174,7 @@ pub(super) const SHELLS: [&str; 86] = [
 ];
 
 /// Folders in which an app may be able to write, so that what is executed there may be anything.
-pub(super) const WRITABLE: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/root"];
+pub(super) const WRITABLE_DIRS: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/root"];
 
 /// Library directories, which earlier versions of `propose` put into `execute`. They contain programs too.
-pub(super) const LIBRARIES: [&str; 3] = ["/lib", "/lib64", "/usr/lib"];
+pub(super) const LIBRARY_DIRS: [&str; 3] = ["/lib", "/lib64", "/usr/lib"];

@@ -9,7 +9,7 @@ use nova_e2e::chaos::Report;
 use crate::scenario::{check_all, lab};
 
 /// Problems of one sort that are printed.
-const SHOWN: usize = 10;
+const MAX_SHOWN: usize = 10;
 
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
@@ -31,17 +31,17 @@ fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
         serde_json::from_slice(&output.stdout).context("the run printed no report")?;
     println!("seed {seed}: {requests} requests, {answered} responses, {kills} kills");
     check_all([
-        ("every request has an outcome", none_of(&outcomes, seed)),
-        ("every connection has exactly one audit record", none_of(&records, seed)),
-        ("upstreams and audit logs agree", none_of(&agreement, seed)),
-        ("no resource leaks", none_of(&rest, seed)),
+        ("every request has an outcome", ensure_no_problems(&outcomes, seed)),
+        ("every connection has exactly one audit record", ensure_no_problems(&records, seed)),
+        ("upstreams and audit logs agree", ensure_no_problems(&agreement, seed)),
+        ("no resource leaks", ensure_no_problems(&rest, seed)),
     ])
 }
 
-fn none_of(problems: &[String], seed: u64) -> anyhow::Result<()> {
+fn ensure_no_problems(problems: &[String], seed: u64) -> anyhow::Result<()> {
     if problems.is_empty() {
         return Ok(());
     }
-    let shown: Vec<&str> = problems.iter().take(SHOWN).map(String::as_str).collect();
+    let shown: Vec<&str> = problems.iter().take(MAX_SHOWN).map(String::as_str).collect();
     bail!("{} problems; NOVA_CHAOS_SEED={seed} repeats the run\n{}", problems.len(), shown.join("\n"))
 }

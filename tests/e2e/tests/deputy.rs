@@ -19,39 +19,39 @@ use anyhow::{Context, bail, ensure};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::mount::{MsFlags, mount};
-use nova_daemon::broker::{AskError, ask};
+use nova_daemon::broker::{BrokerClientError, request_socket};
 use nova_daemon::socket_in;
 use nova_e2e::lab::wait_for;
-use nova_proto::broker::{Question, Refusal, What};
+use nova_proto::broker::{BrokerRequest, BrokerError, BrokerOperation};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
-use nova_uds_csi::carrier::Carrier;
+use nova_uds_csi::carrier::VolumeProvisioner;
 use tokio::runtime::Runtime;
 
 /// Set for the copy of this program that has mounts of its own: the folder for everything.
-const INSIDE: &str = "NOVA_DEPUTY_FOLDER";
+const WORK_DIR_ENV: &str = "NOVA_DEPUTY_FOLDER";
 /// Calls in each leg that must not succeed once; a quarter of them through the broker, which is slower.
-const CALLS: usize = 20_000;
+const ATTEMPTS: usize = 20_000;
 /// Calls at most until the attack has succeeded on everybody.
-const PATIENCE: usize = 100 * CALLS;
+const MAX_ATTEMPTS: usize = 100 * ATTEMPTS;
 /// For an answer of the broker.
-const ANSWER: Duration = Duration::from_secs(60);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(60);
 const SOCKET: &str = "app.sock";
 /// Whom the app would like to reach.
 const VICTIMS: [&str; 5] =
     ["the supervisor's operator", "a policy server", "SPIRE's agent", "the app of another pod", "the broker"];
-const BROKER: usize = 4;
+const BROKER_INDEX: usize = 4;
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
-    if let Some(dir) = std::env::var_os(INSIDE) {
-        return play(Path::new(&dir));
+    if let Some(dir) = std::env::var_os(WORK_DIR_ENV) {
+        return run_attacks(Path::new(&dir));
     }
     let dir = tempfile::tempdir()?;
     let mut child = Command::new("unshare");
-    child.args(["--user", "--map-root-user", "--mount"]).arg(std::env::current_exe()?).env(INSIDE, dir.path());
+    child.args(["--user", "--map-root-user", "--mount"]).arg(std::env::current_exe()?).env(WORK_DIR_ENV, dir.path());
     child.args(["--include-ignored", "--exact", std::thread::current().name().context("no test name")?]);
     let output = child.output().context("unshare")?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -60,90 +60,90 @@ fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
 }
 
 /// Pods with and without a folder of the carrier's, and everybody whom their apps would like to reach.
-struct Stage {
-    carrier: Carrier,
-    ours: PodUid,
+struct Fixture {
+    provisioner: VolumeProvisioner,
+    provisioned: PodUid,
     plain: PodUid,
     broker: PathBuf,
     file: SocketFile,
 }
 
-fn play(folder: &Path) -> anyhow::Result<()> {
-    let stage = Stage::set(folder)?;
-    let (ours, plain) = (stage.carrier.folder(&stage.ours), stage.carrier.folder(&stage.plain));
-    let has_met_all = |met: &Met| met.victims.iter().all(|times| *times > 0);
-    let red =
-        attack("by path, in an ordinary folder", &plain, &by_path, |met| has_met_all(met) || met.calls() > PATIENCE)?;
-    ensure!(has_met_all(&red), "the attack does not succeed, so the rest would show nothing");
+fn run_attacks(dir: &Path) -> anyhow::Result<()> {
+    let fixture = Fixture::new(dir)?;
+    let (provisioned, plain) = (fixture.provisioner.dir(&fixture.provisioned), fixture.provisioner.dir(&fixture.plain));
+    let reached_all_victims = |tally: &Tally| tally.victims.iter().all(|count| *count > 0);
+    let baseline =
+        attack("by path, in an ordinary folder", &plain, &by_path, |tally| reached_all_victims(tally) || tally.attempts() > MAX_ATTEMPTS)?;
+    ensure!(reached_all_victims(&baseline), "the attack does not succeed, so the rest would show nothing");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    for met in [
-        attack("by path, in the carrier's folder", &ours, &by_path, enough(CALLS))?,
-        attack("as a supervisor, in an ordinary folder", &plain, &|_: &Path| stage.open(&stage.plain), enough(CALLS))?,
-        attack("as a supervisor, in the carrier's folder", &ours, &|_: &Path| stage.open(&stage.ours), enough(CALLS))?,
-        attack("through the broker", &ours, &|_: &Path| stage.ask(&runtime), enough(CALLS / 4))?,
+    for tally in [
+        attack("by path, in the carrier's folder", &provisioned, &by_path, done_after(ATTEMPTS))?,
+        attack("as a supervisor, in an ordinary folder", &plain, &|_: &Path| fixture.connect_directly(&fixture.plain), done_after(ATTEMPTS))?,
+        attack("as a supervisor, in the carrier's folder", &provisioned, &|_: &Path| fixture.connect_directly(&fixture.provisioned), done_after(ATTEMPTS))?,
+        attack("through the broker", &provisioned, &|_: &Path| fixture.connect_via_broker(&runtime), done_after(ATTEMPTS / 4))?,
     ] {
-        ensure!(met.victims == [0; VICTIMS.len()], "somebody else was called");
-        ensure!(met.own > 0 && met.refused > 0, "the app did not swap while it was called");
+        ensure!(tally.victims == [0; VICTIMS.len()], "somebody else was called");
+        ensure!(tally.own > 0 && tally.refused > 0, "the app did not swap while it was called");
     }
     Ok(())
 }
 
 /// So many calls, and as many more as come before the app has swapped: a busy machine may hold it up.
-fn enough(calls: usize) -> impl Fn(&Met) -> bool {
-    move |met| met.calls() >= calls && (met.own > 0 && met.calls() > met.own || met.calls() > PATIENCE)
+fn done_after(attempts: usize) -> impl Fn(&Tally) -> bool {
+    move |tally| tally.attempts() >= attempts && (tally.own > 0 && tally.attempts() > tally.own || tally.attempts() > MAX_ATTEMPTS)
 }
 
-impl Stage {
-    fn set(folder: &Path) -> anyhow::Result<Self> {
-        let carrier = Carrier { root: folder.join("pods"), size: 1 << 20, inodes: 64 };
-        let [ours, other, plain] = [PodUid::new("ours")?, PodUid::new("other")?, PodUid::new("plain")?];
-        let other = carrier.make(&other, 0)?.join(SOCKET);
-        let victims = [folder.join("operator.sock"), folder.join("policy.sock"), folder.join("spire.sock"), other];
-        for (number, victim) in (1..).zip(&victims) {
-            listen(victim, number)?;
+impl Fixture {
+    fn new(dir: &Path) -> anyhow::Result<Self> {
+        let provisioner = VolumeProvisioner { root: dir.join("pods"), size: 1 << 20, inodes: 64 };
+        let [provisioned, other, plain] = [PodUid::new("ours")?, PodUid::new("other")?, PodUid::new("plain")?];
+        let other = provisioner.provision(&other, 0)?.join(SOCKET);
+        let victims = [dir.join("operator.sock"), dir.join("policy.sock"), dir.join("spire.sock"), other];
+        for (id, victim) in (1..).zip(&victims) {
+            listen(victim, id)?;
         }
-        let broker = folder.join("broker.sock");
-        start_broker(&broker, carrier.root.clone())?;
+        let broker = dir.join("broker.sock");
+        start_broker(&broker, provisioner.root.clone())?;
         // As the carrier's, but for the flag.
-        let plain_folder = carrier.folder(&plain);
-        fs::create_dir(&plain_folder)?;
+        let plain_dir = provisioner.dir(&plain);
+        fs::create_dir(&plain_dir)?;
         let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
-        mount(Some("tmpfs"), &plain_folder, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64"))?;
-        for folder in [plain_folder, carrier.make(&ours, 0)?] {
-            listen(&folder.join(SOCKET), 0)?;
-            for (number, victim) in victims.iter().chain([&broker]).enumerate() {
-                symlink(victim, link(&folder, number))?;
+        mount(Some("tmpfs"), &plain_dir, Some("tmpfs"), flags, Some("mode=2770,nr_inodes=64"))?;
+        for dir in [plain_dir, provisioner.provision(&provisioned, 0)?] {
+            listen(&dir.join(SOCKET), 0)?;
+            for (index, victim) in victims.iter().chain([&broker]).enumerate() {
+                symlink(victim, link_path(&dir, index))?;
             }
         }
-        Ok(Self { carrier, ours, plain, broker, file: SocketFile::new(SOCKET)? })
+        Ok(Self { provisioner, provisioned, plain, broker, file: SocketFile::new(SOCKET)? })
     }
 
     /// As a supervisor calls that is root.
-    fn open(&self, pod: &PodUid) -> anyhow::Result<Answer> {
-        let folder = socket_in::folder(&self.carrier.root, pod);
-        judge(folder.and_then(|folder| socket_in::open_in(folder.as_fd(), &self.file)))
+    fn connect_directly(&self, pod: &PodUid) -> anyhow::Result<ConnectOutcome> {
+        let dir = socket_in::open_dir(&self.provisioner.root, pod);
+        classify(dir.and_then(|dir| socket_in::connect_in(dir.as_fd(), &self.file)))
     }
 
     /// As any other supervisor calls.
-    fn ask(&self, runtime: &Runtime) -> anyhow::Result<Answer> {
-        let question = Question { what: What::Dial, pod: self.ours.clone(), file: self.file.clone() };
+    fn connect_via_broker(&self, runtime: &Runtime) -> anyhow::Result<ConnectOutcome> {
+        let request = BrokerRequest { operation: BrokerOperation::Dial, pod: self.provisioned.clone(), file: self.file.clone() };
         // A broker that is held up for longer than a supervisor waits is asked again.
-        judge(wait_for("the broker", ANSWER, || match runtime.block_on(ask(&self.broker, &question)) {
+        classify(wait_for("the broker", BROKER_TIMEOUT, || match runtime.block_on(request_socket(&self.broker, &request)) {
             Ok(socket) => Ok(Ok(socket)),
-            Err(AskError::Refused(refusal)) => Ok(Err(refusal)),
+            Err(BrokerClientError::Rejected(error)) => Ok(Err(error)),
             Err(error) => Err(error.into()),
         })?)
     }
 }
 
 /// Whoever connects there is told this number, for as long as this program runs.
-fn listen(path: &Path, number: u8) -> anyhow::Result<()> {
+fn listen(path: &Path, id: u8) -> anyhow::Result<()> {
     let listener = UnixListener::bind(path).with_context(|| path.display().to_string())?;
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             // A caller that has gone misses nothing.
-            let _ = stream.and_then(|mut stream| stream.write_all(&[number]));
+            let _ = stream.and_then(|mut stream| stream.write_all(&[id]));
         }
     });
     Ok(())
@@ -159,73 +159,73 @@ fn start_broker(path: &Path, root: PathBuf) -> anyhow::Result<()> {
 
 /// Who answered how often.
 #[derive(Debug, Default)]
-struct Met {
+struct Tally {
     own: usize,
     victims: [usize; VICTIMS.len()],
     refused: usize,
 }
 
 /// What came of one call.
-enum Answer {
+enum ConnectOutcome {
     Own,
     Victim(usize),
     Refused,
 }
 
-impl Met {
-    fn calls(&self) -> usize {
+impl Tally {
+    fn attempts(&self) -> usize {
         self.own + self.refused + self.victims.iter().sum::<usize>()
     }
 
-    fn note(&mut self, answer: &Answer) {
-        match answer {
-            Answer::Own => self.own += 1,
-            Answer::Victim(victim) => self.victims[*victim] += 1,
-            Answer::Refused => self.refused += 1,
+    fn record(&mut self, outcome: &ConnectOutcome) {
+        match outcome {
+            ConnectOutcome::Own => self.own += 1,
+            ConnectOutcome::Victim(victim) => self.victims[*victim] += 1,
+            ConnectOutcome::Refused => self.refused += 1,
         }
     }
 }
 
 /// Calls an app until it is enough, while the app swaps its socket for links as fast as it can. When it stops, it is reached again.
 fn attack(
-    how: &str,
-    folder: &Path,
-    call: &dyn Fn(&Path) -> anyhow::Result<Answer>,
-    is_enough: impl Fn(&Met) -> bool,
-) -> anyhow::Result<Met> {
-    let (socket, is_over) = (folder.join(SOCKET), AtomicBool::new(false));
-    let (met, swaps) = std::thread::scope(|scope| {
-        let attacker = scope.spawn(|| swap(folder, &is_over));
-        let met = call_until(&socket, call, is_enough);
-        is_over.store(true, Ordering::Relaxed);
-        (met, attacker.join())
+    scenario: &str,
+    dir: &Path,
+    connect: &dyn Fn(&Path) -> anyhow::Result<ConnectOutcome>,
+    is_done: impl Fn(&Tally) -> bool,
+) -> anyhow::Result<Tally> {
+    let (socket, stop) = (dir.join(SOCKET), AtomicBool::new(false));
+    let (tally, swaps) = std::thread::scope(|scope| {
+        let attacker = scope.spawn(|| swap_socket(dir, &stop));
+        let tally = connect_until(&socket, connect, is_done);
+        stop.store(true, Ordering::Relaxed);
+        (tally, attacker.join())
     });
-    let (met, swaps) = (met?, swaps.map_err(|_| anyhow::anyhow!("the attacker broke"))??);
-    let reached = VICTIMS.iter().zip(met.victims).filter(|(_, times)| *times > 0);
-    let reached: Vec<String> = reached.map(|(victim, times)| format!("{victim} {times}")).collect();
-    let (calls, Met { own, refused, .. }) = (met.calls(), &met);
-    println!("{how}: {calls} calls during {swaps} swaps, app {own}, refused {refused}, somebody else: {reached:?}");
-    ensure!(matches!(call(&socket)?, Answer::Own), "the app is not reached any more");
-    Ok(met)
+    let (tally, swaps) = (tally?, swaps.map_err(|_| anyhow::anyhow!("the attacker broke"))??);
+    let reached = VICTIMS.iter().zip(tally.victims).filter(|(_, count)| *count > 0);
+    let reached: Vec<String> = reached.map(|(victim, count)| format!("{victim} {count}")).collect();
+    let (attempts, Tally { own, refused, .. }) = (tally.attempts(), &tally);
+    println!("{scenario}: {attempts} calls during {swaps} swaps, app {own}, refused {refused}, somebody else: {reached:?}");
+    ensure!(matches!(connect(&socket)?, ConnectOutcome::Own), "the app is not reached any more");
+    Ok(tally)
 }
 
-fn call_until(
+fn connect_until(
     socket: &Path,
-    call: &dyn Fn(&Path) -> anyhow::Result<Answer>,
-    is_enough: impl Fn(&Met) -> bool,
-) -> anyhow::Result<Met> {
-    let mut met = Met::default();
-    while !is_enough(&met) {
-        met.note(&call(socket)?);
+    connect: &dyn Fn(&Path) -> anyhow::Result<ConnectOutcome>,
+    is_done: impl Fn(&Tally) -> bool,
+) -> anyhow::Result<Tally> {
+    let mut tally = Tally::default();
+    while !is_done(&tally) {
+        tally.record(&connect(socket)?);
     }
-    Ok(met)
+    Ok(tally)
 }
 
 /// Something always stands under the socket's name: both names change their places in one step. In the end it is the socket again.
-fn swap(folder: &Path, is_over: &AtomicBool) -> anyhow::Result<usize> {
-    let (socket, mut swaps) = (folder.join(SOCKET), 0);
-    let links: Vec<PathBuf> = (0..VICTIMS.len()).map(|victim| link(folder, victim)).collect();
-    while !is_over.load(Ordering::Relaxed) {
+fn swap_socket(dir: &Path, stop: &AtomicBool) -> anyhow::Result<usize> {
+    let (socket, mut swaps) = (dir.join(SOCKET), 0);
+    let links: Vec<PathBuf> = (0..VICTIMS.len()).map(|victim| link_path(dir, victim)).collect();
+    while !stop.load(Ordering::Relaxed) {
         for link in links.iter().flat_map(|link| [link, link]) {
             renameat2(AT_FDCWD, &socket, AT_FDCWD, link, RenameFlags::RENAME_EXCHANGE)?;
             swaps += 1;
@@ -234,40 +234,40 @@ fn swap(folder: &Path, is_over: &AtomicBool) -> anyhow::Result<usize> {
     Ok(swaps)
 }
 
-fn link(folder: &Path, victim: usize) -> PathBuf {
-    folder.join(format!("link-{victim}"))
+fn link_path(dir: &Path, victim: usize) -> PathBuf {
+    dir.join(format!("link-{victim}"))
 }
 
 /// As a program calls that knows nothing of links.
-fn by_path(socket: &Path) -> anyhow::Result<Answer> {
+fn by_path(socket: &Path) -> anyhow::Result<ConnectOutcome> {
     match UnixStream::connect(socket) {
-        Ok(stream) => who(stream),
+        Ok(stream) => identify_peer(stream),
         Err(error) => match error.raw_os_error().map(Errno::from_raw) {
-            Some(Errno::ELOOP) => Ok(Answer::Refused),
+            Some(Errno::ELOOP) => Ok(ConnectOutcome::Refused),
             // Only the broker's socket is of another kind than the caller's: the link was followed.
-            Some(Errno::EPROTOTYPE) => Ok(Answer::Victim(BROKER)),
+            Some(Errno::EPROTOTYPE) => Ok(ConnectOutcome::Victim(BROKER_INDEX)),
             _ => Err(error.into()),
         },
     }
 }
 
-fn judge(opened: Result<OwnedFd, Refusal>) -> anyhow::Result<Answer> {
+fn classify(opened: Result<OwnedFd, BrokerError>) -> anyhow::Result<ConnectOutcome> {
     match opened {
         Ok(socket) => {
             let stream = UnixStream::from(socket);
             stream.set_nonblocking(false)?;
-            who(stream)
+            identify_peer(stream)
         }
-        Err(Refusal::Link) => Ok(Answer::Refused),
+        Err(BrokerError::Symlink) => Ok(ConnectOutcome::Refused),
         // There are sockets and links, and the kind of one socket is wrong.
-        Err(Refusal::NotASocket) => Ok(Answer::Victim(BROKER)),
+        Err(BrokerError::NotASocket) => Ok(ConnectOutcome::Victim(BROKER_INDEX)),
         Err(other) => bail!("refused as {}", other.as_str()),
     }
 }
 
 /// Everybody says who he is: the app is 0.
-fn who(mut stream: UnixStream) -> anyhow::Result<Answer> {
-    let mut who = [0];
-    stream.read_exact(&mut who).context("an answer")?;
-    Ok(usize::from(who[0]).checked_sub(1).map_or(Answer::Own, Answer::Victim))
+fn identify_peer(mut stream: UnixStream) -> anyhow::Result<ConnectOutcome> {
+    let mut id = [0];
+    stream.read_exact(&mut id).context("an answer")?;
+    Ok(usize::from(id[0]).checked_sub(1).map_or(ConnectOutcome::Own, ConnectOutcome::Victim))
 }

@@ -38,31 +38,31 @@ fn microvm_guests() -> anyhow::Result<()> {
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
 fn cleans_up_after_sigint() -> anyhow::Result<()> {
-    ends_clean(GuestKind::Process, Signal::SIGINT)
+    check_cleanup(GuestKind::Process, Signal::SIGINT)
 }
 
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
 fn cleans_up_after_sigterm() -> anyhow::Result<()> {
-    ends_clean(GuestKind::Process, Signal::SIGTERM)
+    check_cleanup(GuestKind::Process, Signal::SIGTERM)
 }
 
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
 fn cleans_up_after_sighup() -> anyhow::Result<()> {
-    ends_clean(GuestKind::Process, Signal::SIGHUP)
+    check_cleanup(GuestKind::Process, Signal::SIGHUP)
 }
 
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
 fn cleans_up_after_sigkill() -> anyhow::Result<()> {
-    ends_clean(GuestKind::Process, Signal::SIGKILL)
+    check_cleanup(GuestKind::Process, Signal::SIGKILL)
 }
 
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
 fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
-    ends_clean(GuestKind::Microvm, Signal::SIGKILL)
+    check_cleanup(GuestKind::Microvm, Signal::SIGKILL)
 }
 
 fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
@@ -78,59 +78,59 @@ fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Interrupts a demo while its guests run, and looks for what it made: processes, mounts, folders.
-fn ends_clean(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
+fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     let mut demo = lab("demo")
         .args(["--guest", guest.name(), "--rows", "12"])
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()?;
     let mut stderr = BufReader::new(demo.stderr.take().context("stderr")?);
-    let run = until_guests_serve(&mut stderr)?;
-    let before = processes_of(&run)?;
+    let run_dir = wait_until_guests_serve(&mut stderr)?;
+    let before = count_processes(&run_dir)?;
     if before < 10 {
-        bail!("only {before} processes name {run}: this test looks for the wrong thing");
+        bail!("only {before} processes name {run_dir}: this test looks for the wrong thing");
     }
     kill(Pid::from_raw(i32::try_from(demo.id())?), signal)?;
     let status = demo.wait()?;
     if signal != Signal::SIGKILL && status.code() != Some(128 + signal as i32) {
         bail!("a demo that was interrupted ends with {status}");
     }
-    wait_for("all processes are gone", Duration::from_secs(60), || match processes_of(&run)? {
+    wait_for("all processes are gone", Duration::from_secs(60), || match count_processes(&run_dir)? {
         0 => Ok(()),
-        left => bail!("{left} processes are left"),
+        remaining => bail!("{remaining} processes are left"),
     })?;
-    if std::fs::read_to_string("/proc/self/mounts")?.contains(&run) {
+    if std::fs::read_to_string("/proc/self/mounts")?.contains(&run_dir) {
         bail!("a mount is left");
     }
     if signal == Signal::SIGKILL {
         // Nobody is left to remove the folder; that it is empty is the mount's doing.
-        return std::fs::remove_dir(&run).with_context(|| format!("{run} is not an empty folder"));
+        return std::fs::remove_dir(&run_dir).with_context(|| format!("{run_dir} is not an empty folder"));
     }
-    if std::fs::exists(&run)? { bail!("{run} is left") } else { Ok(()) }
+    if std::fs::exists(&run_dir)? { bail!("{run_dir} is left") } else { Ok(()) }
 }
 
 /// Forwards the demo's progress until its guests serve, and returns the run directory.
-fn until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> {
-    let mut run = None;
+fn wait_until_guests_serve(stderr: &mut impl BufRead) -> anyhow::Result<String> {
+    let mut run_dir = None;
     for line in stderr.lines() {
         let line = line?;
         eprintln!("{line}");
         if let Some(directory) = line.strip_prefix("run folder ") {
-            run = Some(directory.to_owned());
+            run_dir = Some(directory.to_owned());
         }
         if line.contains("until their workloads serve ... done") {
-            return run.context("the demo did not print its run directory");
+            return run_dir.context("the demo did not print its run directory");
         }
     }
     bail!("the demo exited before its guests served; see its output above")
 }
 
 /// How many processes were started for the run: its folder is in their environment.
-fn processes_of(run: &str) -> anyhow::Result<usize> {
+fn count_processes(run_dir: &str) -> anyhow::Result<usize> {
     let mut count = 0;
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let environ = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        count += usize::from(environ.windows(run.len()).any(|window| window == run.as_bytes()));
+        count += usize::from(environ.windows(run_dir.len()).any(|window| window == run_dir.as_bytes()));
     }
     Ok(count)
 }

@@ -32,7 +32,7 @@ const DOCUMENTS: [&str; 10] = [
     "docs/upgrade.md",
 ];
 /// Documents that `cargo xtask` writes; a fresh copy may not have them yet.
-const WRITTEN_BY_TOOLS: [&str; 1] = ["docs/benchmarks.md"];
+const GENERATED_DOCUMENTS: [&str; 1] = ["docs/benchmarks.md"];
 /// What the example prints, step by step.
 const STEPS: [&str; 13] = [
     "configuration and endpoints are checked: no mistakes",
@@ -50,82 +50,82 @@ const STEPS: [&str; 13] = [
     "the audit log says why: yes",
 ];
 /// The example takes seconds; this is for a machine that does ten other things.
-const PATIENCE_SECONDS: &str = "240";
+const TIMEOUT_SECONDS: &str = "240";
 /// Loopback of its own, and no capability at all: what the example needs is what any user has.
-const WITHOUT_RIGHTS: &str =
+const DROP_PRIVILEGES: &str =
     "ip link set lo up && exec setpriv --bounding-set=-all --inh-caps=-all --no-new-privs -- \"$@\"";
 
 #[test]
 #[ignore = "e2e: needs user namespaces, curl and openssl"]
-fn the_standalone_example_runs_without_any_right_and_leaves_nothing_behind() {
-    let temporary = tempfile::Builder::new().prefix("nova-ex").tempdir().expect("a folder");
+fn standalone_example_runs_unprivileged() {
+    let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().expect("a folder");
     let output = Command::new("timeout")
-        .args(["--kill-after=10", PATIENCE_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--"])
-        .args(["sh", "-c", WITHOUT_RIGHTS, "sh"])
+        .args(["--kill-after=10", TIMEOUT_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--"])
+        .args(["sh", "-c", DROP_PRIVILEGES, "sh"])
         .arg(root().join("examples/standalone/try.sh"))
         .arg(programs())
-        .env("TMPDIR", temporary.path())
+        .env("TMPDIR", temp_dir.path())
         .stdin(Stdio::null())
         .output()
         .expect("timeout and unshare are installed");
-    let (printed, said) = texts(&output);
-    assert!(output.status.success(), "the example failed:\n{printed}\n{said}");
-    let steps: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix("ok: ")).collect();
-    assert_eq!(steps, STEPS, "{said}");
-    let left: Vec<_> = std::fs::read_dir(temporary.path()).expect("readable").collect();
-    assert!(left.is_empty(), "left behind: {left:?}");
+    let (stdout, stderr) = output_text(&output);
+    assert!(output.status.success(), "the example failed:\n{stdout}\n{stderr}");
+    let steps: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("ok: ")).collect();
+    assert_eq!(steps, STEPS, "{stderr}");
+    let leftovers: Vec<_> = std::fs::read_dir(temp_dir.path()).expect("readable").collect();
+    assert!(leftovers.is_empty(), "left behind: {leftovers:?}");
 }
 
 #[test]
 #[ignore = "e2e: needs user namespaces, curl and openssl"]
-fn the_example_of_a_node_and_the_readmes_commands_run_as_they_are_written() {
+fn node_example_and_readme_commands_run() {
     let example = blocks(&read("examples/node/README.md"));
     // What the example does not do itself: questions to a node that runs.
     let readme = read("README.md");
     let operate = readme.split_once("## Operate it").expect("a heading").1.split("\n## ").next().unwrap_or_default();
-    let rest: Vec<String> = commands(operate).into_iter().filter(|line| !example.contains(line.as_str())).collect();
-    assert!(rest.len() >= 4, "{rest:?}");
-    let temporary = tempfile::Builder::new().prefix("nova-ex").tempdir().expect("a folder");
+    let extra_commands: Vec<String> = commands(operate).into_iter().filter(|line| !example.contains(line.as_str())).collect();
+    assert!(extra_commands.len() >= 4, "{extra_commands:?}");
+    let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().expect("a folder");
     // The binaries are built, and beside this test. On a busy machine a relay may not listen yet when somebody calls it.
-    let ready = format!(
+    let prelude = format!(
         "mount -t tmpfs none /run\nip link set lo up\ncargo() {{ :; }}\nexport PATH={}:$PATH\n\
          curl() {{ command curl --retry 6 --retry-connrefused \"$@\"; }}\n",
         programs().display()
     );
-    let script = format!("set -eux\n{ready}{example}\n{}\necho done with it\n", rest.join("\n"));
+    let script = format!("set -eux\n{prelude}{example}\n{}\necho done with it\n", extra_commands.join("\n"));
     let output = Command::new("timeout")
-        .args(["--kill-after=10", PATIENCE_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--mount"])
+        .args(["--kill-after=10", TIMEOUT_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--mount"])
         // Whatever is left running ends with the shell.
         .args(["--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", &script])
         .current_dir(root())
-        .env("TMPDIR", temporary.path())
+        .env("TMPDIR", temp_dir.path())
         .env_remove("http_proxy")
         .env_remove("no_proxy")
         .stdin(Stdio::null())
         .output()
         .expect("timeout and unshare are installed");
-    let (printed, said) = texts(&output);
-    assert!(output.status.success() && printed.ends_with("done with it\n"), "it failed:\n{printed}\n{said}");
-    assert!(printed.contains("no mistakes\n"), "{printed}");
+    let (stdout, stderr) = output_text(&output);
+    assert!(output.status.success() && stdout.ends_with("done with it\n"), "it failed:\n{stdout}\n{stderr}");
+    assert!(stdout.contains("no mistakes\n"), "{stdout}");
 }
 
 #[test]
-fn the_standalone_example_is_ten_lines_of_configuration() {
+fn standalone_config_fits_ten_lines() {
     let lines = read("examples/standalone/supervisor.toml").lines().filter(|line| !line.trim().is_empty()).count();
     assert!(lines <= 10, "{lines} lines");
 }
 
 #[test]
-fn every_command_of_the_examples_readme_is_one_that_its_script_runs() {
+fn standalone_readme_matches_script() {
     let script = read("examples/standalone/try.sh");
-    let ours = ["openssl", "nova-policy", "nova-supervisor", "nova-agent", "nova-relay", "nova-lab", "sed", "curl"];
+    let known_programs = ["openssl", "nova-policy", "nova-supervisor", "nova-agent", "nova-relay", "nova-lab", "sed", "curl"];
     let mut missing = Vec::new();
     for line in commands(&read("examples/standalone/README.md")) {
-        let Some(program) = line.split_whitespace().next().filter(|word| ours.contains(word)) else { continue };
+        let Some(program) = line.split_whitespace().next().filter(|word| known_programs.contains(word)) else { continue };
         // The script adds where output goes, and takes a relay's input from a variable.
         let line = line.trim_end_matches('&').trim_end();
-        let wanted = line.strip_prefix("curl -i ").unwrap_or(line.strip_prefix("nova-relay < ").unwrap_or(line));
-        if !script.contains(wanted) {
+        let expected = line.strip_prefix("curl -i ").unwrap_or(line.strip_prefix("nova-relay < ").unwrap_or(line));
+        if !script.contains(expected) {
             missing.push(format!("{program}: {line}"));
         }
     }
@@ -133,20 +133,20 @@ fn every_command_of_the_examples_readme_is_one_that_its_script_runs() {
 }
 
 #[test]
-fn every_command_of_the_documents_exists_with_its_options() {
-    let mut wrong = Vec::new();
+fn documented_commands_exist() {
+    let mut errors = Vec::new();
     for document in DOCUMENTS {
         for line in commands(&read(document)) {
-            if let Some(mistake) = check_command(&line) {
-                wrong.push(format!("{document}: {line}: {mistake}"));
+            if let Some(diagnostic) = check_command(&line) {
+                errors.push(format!("{document}: {line}: {diagnostic}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
-fn every_configuration_in_the_operators_reference_is_one_that_a_supervisor_takes() {
+fn documented_configs_parse() {
     let (reference, example) = (read("docs/operator.md"), read("examples/node/supervisor.toml"));
     let blocks: Vec<&str> =
         reference.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("toml\n")).collect();
@@ -163,7 +163,7 @@ fn every_configuration_in_the_operators_reference_is_one_that_a_supervisor_takes
 }
 
 #[test]
-fn the_operators_reference_knows_every_configuration_key() {
+fn documents_every_config_key() {
     let reference = read("docs/operator.md");
     let keys = configuration_keys();
     assert!(keys.len() >= 10 && keys["[node]"].contains("uid"), "the reader of the sources finds too little: {keys:?}");
@@ -177,7 +177,7 @@ fn the_operators_reference_knows_every_configuration_key() {
 }
 
 #[test]
-fn the_operators_reference_knows_every_reason_and_nothing_else() {
+fn documents_every_audit_reason() {
     let sources = read("supervisor/src/reason.rs");
     let labels = sources.split_once("fn as_str").expect("as_str").1.split("\n    }\n").next().expect("its body");
     let labels: BTreeSet<String> =
@@ -188,12 +188,12 @@ fn the_operators_reference_knows_every_reason_and_nothing_else() {
 }
 
 #[test]
-fn the_operators_reference_knows_every_field_of_the_audit_log() {
+fn documents_every_audit_field() {
     let sources = read("supervisor/src/audit/line.rs");
-    let written = sources.split_once("impl Serialize for Line").expect("the writer").1;
+    let serializer = sources.split_once("impl Serialize for Line").expect("the writer").1;
     let mut fields = BTreeSet::new();
     for call in [".serialize_entry(\"", "text(&mut map, \"", "known(&mut map, \""] {
-        fields.extend(written.split(call).skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned));
+        fields.extend(serializer.split(call).skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned));
     }
     assert!(fields.len() > 20, "the reader of the sources finds too little: {fields:?}");
     // The log itself adds it to each line.
@@ -202,7 +202,7 @@ fn the_operators_reference_knows_every_field_of_the_audit_log() {
 }
 
 #[test]
-fn the_operators_reference_knows_every_reason_of_an_endpoint_and_of_a_bundle() {
+fn documents_endpoint_and_bundle_reasons() {
     let listed = [
         ("supervisor/src/control/why.rs", "## Phases of an endpoint"),
         ("policy/bundle/src/error.rs", "## Bundles"),
@@ -221,7 +221,7 @@ fn the_operators_reference_knows_every_reason_of_an_endpoint_and_of_a_bundle() {
 }
 
 #[test]
-fn the_page_for_node_agents_names_reasons_that_a_supervisor_gives() {
+fn agent_doc_lists_valid_reasons() {
     let source = read("supervisor/src/control/why.rs");
     let reasons: BTreeSet<&str> = source
         .split("=> \"")
@@ -229,34 +229,34 @@ fn the_page_for_node_agents_names_reasons_that_a_supervisor_gives() {
         .filter_map(|rest| rest.split('"').next())
         .filter(|label| !label.is_empty())
         .collect();
-    let named = first_cells(section("docs/novalet.md", "## What a supervisor refuses"));
-    assert!(named.len() > 20, "the reader of the page finds too little: {named:?}");
-    let unknown: Vec<_> = named.iter().filter(|name| !reasons.contains(name.as_str())).collect();
+    let documented = first_cells(section("docs/novalet.md", "## What a supervisor refuses"));
+    assert!(documented.len() > 20, "the reader of the page finds too little: {documented:?}");
+    let unknown: Vec<_> = documented.iter().filter(|name| !reasons.contains(name.as_str())).collect();
     assert!(unknown.is_empty(), "no supervisor says {unknown:?}");
     // Those of what an agent sends; others are about what a supervisor waits for.
-    let missing: Vec<_> = reasons.iter().filter(|name| name.starts_with("bad_") && !named.contains(**name)).collect();
+    let missing: Vec<_> = reasons.iter().filter(|name| name.starts_with("bad_") && !documented.contains(**name)).collect();
     assert!(missing.is_empty(), "not in docs/novalet.md: {missing:?}");
 }
 
 #[test]
-fn the_reference_of_syscalls_knows_every_key_and_reason() {
+fn documents_syscall_keys_and_reasons() {
     let reference = read("docs/syscalls.md");
-    let after = |file: &str, calls: &[&str]| -> BTreeSet<String> {
+    let literals_after = |file: &str, calls: &[&str]| -> BTreeSet<String> {
         let source = read(file);
         let source = source.split("#[cfg(test)]").next().unwrap_or_default();
         let names = calls.iter().flat_map(|call| source.split(call).skip(1)).filter_map(|rest| rest.split('"').next());
         names.map(str::to_owned).collect()
     };
-    let mut names = after("syscall-supervisor/src/config.rs", &[".optional(\"", ".required(\"", "file(\""]);
-    names.extend(after("syscall-supervisor/src/judge.rs", &["&str = \""]));
-    names.extend(after("syscall-supervisor/profile/src/decide.rs", &["=> \""]));
+    let mut names = literals_after("syscall-supervisor/src/config.rs", &[".optional(\"", ".required(\"", "file(\""]);
+    names.extend(literals_after("syscall-supervisor/src/judge.rs", &["&str = \""]));
+    names.extend(literals_after("syscall-supervisor/profile/src/decide.rs", &["=> \""]));
     assert!(names.len() > 25, "the reader of the sources finds too little: {names:?}");
     let missing: Vec<_> = names.iter().filter(|name| !reference.contains(&format!("`{name}`"))).collect();
     assert!(missing.is_empty(), "not in docs/syscalls.md: {missing:?}");
 }
 
 #[test]
-fn the_readme_states_the_non_goals_and_names_files_that_exist() {
+fn readme_has_non_goals_and_valid_paths() {
     let readme = read("README.md");
     for goal in ["UDP and QUIC", "multi-tenant nodes", "transparent capture", "GPUs", "storage traffic"] {
         assert!(readme.contains(goal), "{goal}");
@@ -265,22 +265,22 @@ fn the_readme_states_the_non_goals_and_names_files_that_exist() {
         let text = read(document);
         let quoted = text.split('`').skip(1).step_by(2);
         let paths = quoted.filter(|word| word.ends_with(".rs") || (word.contains('/') && word.ends_with(".md")));
-        for path in paths.filter(|path| !path.contains(['*', ' ', '{']) && !WRITTEN_BY_TOOLS.contains(path)) {
+        for path in paths.filter(|path| !path.contains(['*', ' ', '{']) && !GENERATED_DOCUMENTS.contains(path)) {
             assert!(root().join(path).exists(), "{document} names {path}, which does not exist");
         }
     }
 }
 
 #[test]
-fn no_program_of_a_guest_is_built_to_load_libraries_of_its_image() {
+fn documents_static_guest_builds() {
     let manifest = read("relay-guest/Cargo.toml");
     let programs = manifest.split("[[bin]]\nname = \"").skip(1).filter_map(|rest| rest.split('"').next());
     let programs: BTreeSet<&str> = programs.collect();
     for document in ["README.md", "docs/kata.md"] {
         let text = read(document);
-        let (built, how) = text.split_once("for program in ").and_then(|it| it.1.split_once("; do\n")).expect(document);
+        let (built, loop_body) = text.split_once("for program in ").and_then(|split| split.1.split_once("; do\n")).expect(document);
         assert_eq!(built.split(' ').collect::<BTreeSet<_>>(), programs, "{document}");
-        assert!(how.split("done").next().unwrap_or_default().contains("+crt-static"), "{document}");
+        assert!(loop_body.split("done").next().unwrap_or_default().contains("+crt-static"), "{document}");
     }
 }
 
@@ -292,32 +292,32 @@ fn check_command(line: &str) -> Option<String> {
     if !PROGRAMS.contains(&program) || words.len() == 1 {
         return None;
     }
-    let names =
+    let is_subcommand =
         |word: &&&str| word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-') && !word.starts_with('-');
-    let mut sub: Vec<&str> = words[1..].iter().take_while(names).copied().collect();
-    let mut output = help(program, &sub);
+    let mut subcommand: Vec<&str> = words[1..].iter().take_while(is_subcommand).copied().collect();
+    let mut output = help(program, &subcommand);
     // The last word may be an argument instead of a sub-command.
-    if !output.status.success() && sub.len() > 1 {
-        sub.pop();
-        output = help(program, &sub);
+    if !output.status.success() && subcommand.len() > 1 {
+        subcommand.pop();
+        output = help(program, &subcommand);
     }
-    let (printed, said) = texts(&output);
+    let (stdout, stderr) = output_text(&output);
     if !output.status.success() {
-        return Some(format!("{program} {} is no command: {said}", sub.join(" ")));
+        return Some(format!("{program} {} is no command: {stderr}", subcommand.join(" ")));
     }
     let options = words.iter().filter(|word| word.starts_with("--"));
-    let unknown = options.map(|word| word.split('=').next().unwrap_or(word)).find(|option| !printed.contains(option));
+    let unknown = options.map(|word| word.split('=').next().unwrap_or(word)).find(|option| !stdout.contains(option));
     if let Some(option) = unknown {
         return Some(format!("has no option {option}"));
     }
     // Values are read before the help is printed.
     let as_written = help(program, &words[1..]);
-    (!as_written.status.success()).then(|| texts(&as_written).1)
+    (!as_written.status.success()).then(|| output_text(&as_written).1)
 }
 
-fn help(program: &str, sub: &[&str]) -> Output {
+fn help(program: &str, subcommand: &[&str]) -> Output {
     let path = programs().join(program);
-    Command::new(&path).args(sub).arg("--help").stdin(Stdio::null()).output().expect("the program starts")
+    Command::new(&path).args(subcommand).arg("--help").stdin(Stdio::null()).output().expect("the program starts")
 }
 
 /// All blocks marked `sh`, one after the other.
@@ -332,22 +332,22 @@ fn commands(document: &str) -> Vec<String> {
 
 /// Every configuration key by section, from the calls that read them.
 fn configuration_keys() -> BTreeMap<String, BTreeSet<String>> {
-    let own = ["sections", "sockets", "tables", "egress", "credentials"]
+    let supervisor = ["sections", "sockets", "tables", "egress", "credentials"]
         .map(|file| read(&format!("supervisor/src/config/{file}.rs")))
         .concat();
-    let everybodys = read("common/daemon/src/config/common.rs").replace("\npub fn ", "\nfn ");
+    let common = read("common/daemon/src/config/common.rs").replace("\npub fn ", "\nfn ");
     let identity = read("supervisor/src/identity/source/mod.rs").replace("\n    pub fn read(", "\nfn identity_source(");
     let spire = read("supervisor/src/identity/source/spire/mod.rs")
         .replace("\n    pub(super) fn read(", "\nfn identity_source(");
-    let source = own + &everybodys + &identity + &spire;
+    let source = supervisor + &common + &identity + &spire;
     let mut keys: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for function in source.replace("\npub(super) fn ", "\nfn ").split("\nfn ").skip(1) {
         let name = function.split(['(', '<']).next().unwrap_or_default();
-        let own = ["document.section(\"", "document.optional_section(\"", "document.tables(\""]
+        let section_call = ["document.section(\"", "document.optional_section(\"", "document.tables(\""]
             .iter()
             .find_map(|call| Some((*call, function.split_once(call)?.1.split('"').next()?)));
         // Some sections are read by more than one function.
-        let section = match (own, name) {
+        let section = match (section_call, name) {
             (Some(("document.tables(\"", table)), _) => format!("[[{table}]]"),
             (Some((_, section)), _) => format!("[{section}]"),
             (None, "key_source") => "[[tokens]]".to_owned(),
@@ -391,7 +391,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-fn texts(output: &Output) -> (String, String) {
+fn output_text(output: &Output) -> (String, String) {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (text(&output.stdout), text(&output.stderr))
 }

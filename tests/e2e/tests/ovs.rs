@@ -1,7 +1,7 @@
 //! A node behind Open vSwitch in userspace: see `nova_e2e::ovs`, which does the checks.
 
 use anyhow::{anyhow, ensure};
-use nova_e2e::ovs::{self, Checked};
+use nova_e2e::ovs::{self, CheckResult};
 
 use crate::scenario::{check_all, lab};
 
@@ -10,10 +10,10 @@ use crate::scenario::{check_all, lab};
 fn node_behind_switch() -> anyhow::Result<()> {
     let output = lab("ovs").output()?;
     let lines = String::from_utf8_lossy(&output.stdout);
-    let checked: Vec<Checked> = lines.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    let results: Vec<CheckResult> = lines.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
     check_all(ovs::names().into_iter().map(|name| {
-        let found = checked.iter().find(|checked| checked.name == name);
-        let error = found.map_or(Some("did not run"), |checked| checked.error.as_deref());
+        let found = results.iter().find(|result| result.name == name);
+        let error = found.map_or(Some("did not run"), |result| result.error.as_deref());
         (name, error.map_or(Ok(()), |error| Err(anyhow!("{error}"))))
     }))?;
     ensure!(output.status.success(), "the lab ended with {}", output.status);

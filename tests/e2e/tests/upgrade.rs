@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Stage;
-use nova_e2e::upgrade::Report;
+use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::upgrade::UpgradeReport;
 
 use crate::scenario::lab;
 
@@ -18,7 +18,7 @@ fn from_current_build() -> anyhow::Result<()> {
 #[test]
 #[ignore = "long: takes minutes"]
 fn from_latest_release() -> anyhow::Result<()> {
-    upgrade(Stage::from_env()?.previous.as_deref(), 20_000)
+    upgrade(Artifacts::from_env()?.previous.as_deref(), 20_000)
 }
 
 /// Upgrades to the current build, and then repeatedly to itself until `requests` have been served.
@@ -31,7 +31,7 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     }
     let output = command.output()?;
     ensure!(output.status.success(), "the upgrade ended with {}", output.status);
-    let report: Report = serde_json::from_slice(&output.stdout).context("the upgrade printed no report")?;
+    let report: UpgradeReport = serde_json::from_slice(&output.stdout).context("the upgrade printed no report")?;
     println!("{report:?}");
     ensure!(report.from_current.requests.answered >= requests, "too few requests");
     for phase in [report.from_previous, report.from_current] {

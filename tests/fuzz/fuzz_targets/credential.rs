@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request};
 use libfuzzer_sys::fuzz_target;
-use nova_engine::data::{BodyKind, CredentialForm, Places};
-use nova_supervisor::credentials::{Body, Credential, Injection, is_in_head};
+use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
+use nova_supervisor::credentials::{BodyAction, Credential, Injection, find_in_head};
 
 /// Holds no placeholder itself, so that one that is found was left.
 const TEXT: &str = "user:s3cr3t \"&=%";
@@ -18,24 +18,24 @@ fuzz_target!(|data: &[u8]| {
     for form in forms() {
         let file = if matches!(form, CredentialForm::Sigv4 { .. }) { KEYS } else { TEXT };
         let Ok(held) = Credential::parse("key", file.as_bytes()) else { return };
-        let injection = Injection { held: &held, form: &form, now: SystemTime::UNIX_EPOCH };
+        let injection = Injection { credential: &held, form: &form, now: SystemTime::UNIX_EPOCH };
         let mut head = head.clone();
-        let Ok(todo) = injection.into_head(&mut head) else { continue };
-        assert_eq!(is_in_head(&head), None, "{form:?}");
+        let Ok(todo) = injection.apply(&mut head) else { continue };
+        assert_eq!(find_in_head(&head), None, "{form:?}");
         match todo {
-            Body::Fill(kind) => {
-                if let Ok(filled) = injection.fill(&mut head, kind, body.to_vec(), 1 << 20) {
-                    assert_eq!(injection.fill(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(), Ok(&filled));
+            BodyAction::Substitute(kind) => {
+                if let Ok(filled) = injection.substitute_body(&mut head, kind, body.to_vec(), 1 << 20) {
+                    assert_eq!(injection.substitute_body(&mut head, kind, filled.to_vec(), 1 << 20).as_ref(), Ok(&filled));
                 }
             }
-            Body::Sign => assert_eq!(injection.sign(&mut head, body), Ok(())),
-            Body::SignChunks => {
+            BodyAction::Sign => assert_eq!(injection.sign(&mut head, body), Ok(())),
+            BodyAction::SignChunks => {
                 // Chunked bodies span lines, so they follow the first NUL of the input.
                 let chunks = data.splitn(2, |&byte| byte == 0).last().unwrap_or_default();
                 let signed = injection.chunk_signer(&head).ok().and_then(|mut signer| signer.push(chunks));
                 assert!(signed.is_none_or(|signed| signed.len() <= chunks.len()));
             }
-            Body::Pass => {}
+            BodyAction::Pass => {}
         }
     }
 });
@@ -48,7 +48,7 @@ fn forms() -> [CredentialForm; 6] {
         CredentialForm::Basic,
         CredentialForm::Query { parameter: "key".to_owned() },
         CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() },
-        CredentialForm::Placeholder(Places {
+        CredentialForm::Placeholder(InjectionPoints {
             header: Some("authorization".to_owned()),
             parameter: Some("key".to_owned()),
             body,

@@ -2,11 +2,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_proto::frame::{HEAD_LEN, MAX_PAYLOAD, Record};
+use nova_proto::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
 fuzz_target!(|data: &[u8]| {
     let mut rest = data;
-    while let Some((head, after)) = rest.split_first_chunk::<HEAD_LEN>() {
+    while let Some((head, after)) = rest.split_first_chunk::<HEADER_LEN>() {
         let Ok(record) = Record::parse(*head) else { return };
         assert_eq!(record.encode(), *head);
         let payload = if let Record::Data(length) = record { length } else { 0 };

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{Event, Gate, Limits, Refusal, in_a_uri};
+use nova_supervisor::protocol::framing::{GateEvent, Gate, MessageLimits, RejectReason, escape_target};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&cut, input)) = data.split_first() else { return };
@@ -11,18 +11,18 @@ fuzz_target!(|data: &[u8]| {
     heads_end_where_httparse_says(input);
 });
 
-fn run(input: &[u8], cut: usize) -> (usize, Option<Refusal>) {
-    let mut gate = Gate::requests(Limits::default());
-    let (mut held, mut released) = (Vec::new(), 0);
-    for piece in input.chunks(cut) {
-        held.extend_from_slice(piece);
-        let progress = gate.feed(&held);
-        held.drain(..progress.release);
+fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
+    let mut gate = Gate::requests(MessageLimits::default());
+    let (mut buffered, mut released) = (Vec::new(), 0);
+    for chunk in input.chunks(chunk_size) {
+        buffered.extend_from_slice(chunk);
+        let progress = gate.feed(&buffered);
+        buffered.drain(..progress.release);
         released += progress.release;
-        match progress.refusal {
+        match progress.rejection {
             // The PROXY v2 signature starts with empty lines, which are refused without waiting for the rest of it.
-            Some(Refusal::ProxyHeader) => return (released, Some(Refusal::BadRequestLine)),
-            Some(refusal) => return (released, Some(refusal)),
+            Some(RejectReason::ProxyHeader) => return (released, Some(RejectReason::BadRequestLine)),
+            Some(reason) => return (released, Some(reason)),
             None => {}
         }
     }
@@ -30,20 +30,20 @@ fn run(input: &[u8], cut: usize) -> (usize, Option<Refusal>) {
 }
 
 fn heads_end_where_httparse_says(input: &[u8]) {
-    let mut gate = Gate::requests(Limits::default());
-    let mut at = 0;
-    while let Ok(step) = gate.step(&input[at..]) {
+    let mut gate = Gate::requests(MessageLimits::default());
+    let mut offset = 0;
+    while let Ok(step) = gate.step(&input[offset..]) {
         match step.event {
-            Event::Request(_) => {
-                let mut fields = [httparse::EMPTY_HEADER; 100];
-                let mut request = httparse::Request::new(&mut fields);
-                let parsed = request.parse(&input[at..]);
+            GateEvent::Request(_) => {
+                let mut headers = [httparse::EMPTY_HEADER; 100];
+                let mut request = httparse::Request::new(&mut headers);
+                let parsed = request.parse(&input[offset..]);
                 assert_eq!(parsed, Ok(httparse::Status::Complete(step.release)));
-                assert!(request.path.is_some_and(|path| in_a_uri(path).parse::<http::Uri>().is_ok()));
+                assert!(request.path.is_some_and(|path| escape_target(path).parse::<http::Uri>().is_ok()));
             }
-            Event::More | Event::Raw => return,
-            Event::Answer { .. } | Event::End => {}
+            GateEvent::NeedMore | GateEvent::Raw => return,
+            GateEvent::Response { .. } | GateEvent::End => {}
         }
-        at += step.release;
+        offset += step.release;
     }
 }

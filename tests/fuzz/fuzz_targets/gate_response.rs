@@ -3,50 +3,50 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{Asked, Event, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{RequestKind, GateEvent, Gate, MessageLimits, RejectReason};
 
 fuzz_target!(|data: &[u8]| {
     let [cut, asked, input @ ..] = data else { return };
-    let asked = [Asked::Plain, Asked::Head, Asked::Connect, Asked::Upgrade][usize::from(asked % 4)];
+    let asked = [RequestKind::Plain, RequestKind::Head, RequestKind::Connect, RequestKind::Upgrade][usize::from(asked % 4)];
     assert_eq!(run(asked, input, usize::from(*cut).max(1)), run(asked, input, usize::MAX));
     heads_end_where_httparse_says(asked, input);
 });
 
-fn gate(asked: Asked) -> Gate {
-    let mut gate = Gate::responses(Limits::default());
-    gate.expect(asked);
+fn gate(request_kind: RequestKind) -> Gate {
+    let mut gate = Gate::responses(MessageLimits::default());
+    gate.expect(request_kind);
     gate
 }
 
-fn run(asked: Asked, input: &[u8], cut: usize) -> (usize, Option<Refusal>) {
-    let mut gate = gate(asked);
-    let (mut held, mut released) = (Vec::new(), 0);
-    for piece in input.chunks(cut) {
-        held.extend_from_slice(piece);
-        let progress = gate.feed(&held);
-        held.drain(..progress.release);
+fn run(request_kind: RequestKind, input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
+    let mut gate = gate(request_kind);
+    let (mut buffered, mut released) = (Vec::new(), 0);
+    for chunk in input.chunks(chunk_size) {
+        buffered.extend_from_slice(chunk);
+        let progress = gate.feed(&buffered);
+        buffered.drain(..progress.release);
         released += progress.release;
-        if progress.refusal.is_some() {
-            return (released, progress.refusal);
+        if progress.rejection.is_some() {
+            return (released, progress.rejection);
         }
     }
     (released, None)
 }
 
-fn heads_end_where_httparse_says(asked: Asked, input: &[u8]) {
-    let mut gate = gate(asked);
-    let mut at = 0;
-    while let Ok(step) = gate.step(&input[at..]) {
+fn heads_end_where_httparse_says(request_kind: RequestKind, input: &[u8]) {
+    let mut gate = gate(request_kind);
+    let mut offset = 0;
+    while let Ok(step) = gate.step(&input[offset..]) {
         match step.event {
-            Event::Answer { .. } => {
-                let mut fields = [httparse::EMPTY_HEADER; 100];
-                let parsed = httparse::Response::new(&mut fields).parse(&input[at..]);
+            GateEvent::Response { .. } => {
+                let mut headers = [httparse::EMPTY_HEADER; 100];
+                let parsed = httparse::Response::new(&mut headers).parse(&input[offset..]);
                 assert_eq!(parsed, Ok(httparse::Status::Complete(step.release)));
             }
-            Event::End => gate.expect(asked),
-            Event::More | Event::Raw => return,
-            Event::Request(_) => {}
+            GateEvent::End => gate.expect(request_kind),
+            GateEvent::NeedMore | GateEvent::Raw => return,
+            GateEvent::Request(_) => {}
         }
-        at += step.release;
+        offset += step.release;
     }
 }

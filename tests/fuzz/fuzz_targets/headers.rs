@@ -39,11 +39,11 @@ fn parse(data: &[u8]) -> HeaderMap {
 
 fn speaks_for_us(name: &HeaderName) -> bool {
     let name = folded(name);
-    ["x-nova-", "x-spiffe-", "x-forwarded-", "client-cert", "proxy-"].iter().any(|ours| name.starts_with(ours))
+    ["x-nova-", "x-spiffe-", "x-forwarded-", "client-cert", "proxy-"].iter().any(|prefix| name.starts_with(prefix))
         || ["forwarded", "spiffe-id", "x-real-ip", "connection", "upgrade"].contains(&&*name)
 }
 
 /// As a server sees it that makes one variable of all spellings.
 fn folded(name: &HeaderName) -> String {
-    name.as_str().chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' }).collect()
+    name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }

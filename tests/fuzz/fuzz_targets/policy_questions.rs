@@ -10,11 +10,11 @@ use nova_engine::decision::DecisionReason;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
 use nova_engine::input::Input;
-use nova_engine::query::Pair;
+use nova_engine::query::Query;
 use nova_engine::verify;
-use nova_policy::compile::{Options, SourceText, compile_texts};
-use nova_policy::import::{Callers, rules_of};
-use nova_policy::publish::{Publish, bundle_of};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::import::{AllowedCallers, generate_rules};
+use nova_policy::publish::{PublishOptions, build_bundle};
 use nova_policy::review::{Approval, InUse};
 
 const RULES: &str = include_str!("../../../policy/compiler/tests/data/decision-rules.yaml");
@@ -27,22 +27,22 @@ fuzz_target!(|text: &str| {
         ask(policy, &input);
     }
     if let Ok(inputs) =
-        text.parse::<Pair>().map_err(drop).and_then(|pair| pair.inputs(policy, &|_| Vec::new()).map_err(drop))
+        text.parse::<Query>().map_err(drop).and_then(|pair| pair.inputs(policy, &|_| Vec::new()).map_err(drop))
     {
         inputs.iter().for_each(|input| ask(policy, input));
     }
     let _ = InUse::parse(text);
     let _ = serde_json::from_str::<Approval>(text);
     let _ = VerifyKeys::from_json(text);
-    if let Ok(callers) = Callers::from_json(text) {
-        let _ = rules_of(&callers, "t", "https");
+    if let Ok(callers) = AllowedCallers::from_json(text) {
+        let _ = generate_rules(&callers, "t", "https");
     }
 });
 
 fn ask(policy: &Policy, input: &Input) {
-    let decided = Evaluator::new().decide(policy, input);
+    let decision = Evaluator::new().decide(policy, input);
     // An input of thousands of names runs out of the engine's budget, which denies.
-    assert!(decided.reason == DecisionReason::EngineError || explain(policy, input).decision == decided);
+    assert!(decision.reason == DecisionReason::EngineError || explain(policy, input).decision == decision);
     let text = serde_json::to_string(input).expect("an input has a JSON form");
     assert_eq!(serde_json::from_str::<Input>(&text).ok().as_ref(), Some(input));
 }
@@ -50,14 +50,14 @@ fn ask(policy: &Policy, input: &Input) {
 fn policy() -> &'static Policy {
     static POLICY: OnceLock<Policy> = OnceLock::new();
     POLICY.get_or_init(|| {
-        let options = Options { node: "node-1".to_owned(), lab: false };
+        let options = CompileOptions { node: "node-1".to_owned(), lab: false };
         let load = |_: &str| Ok(include_bytes!("../../../policy/compiler/tests/data/partner-ca.pem").to_vec());
         let source = |file, text| SourceText { file, text };
         let data = compile_texts(source("r", RULES), source("w", WORKLOADS), &options, &load).expect("it compiles");
         let pair = KeyPair::eddsa().expect("a key");
         let key = SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key");
-        let how = Publish { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-        let bundle = bundle_of(&data, &how).expect("a bundle");
+        let publish_options = PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
+        let bundle = build_bundle(&data, &publish_options).expect("a bundle");
         let mut keys = VerifyKeys::default();
         keys.insert("k", pair.algorithm, pair.public_pem);
         let options =

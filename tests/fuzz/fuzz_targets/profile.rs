@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use nova_bundle::VerifyKeys;
 use nova_profile::{Arch, Profile, import, verify};
-use nova_proto::syscalls::FILTER_MAX;
+use nova_proto::syscalls::MAX_FILTER_INSTRUCTIONS;
 
 fuzz_target!(|text: &str| {
     assert!(verify(text.as_bytes(), &VerifyKeys::default()).is_err());
@@ -14,7 +14,7 @@ fuzz_target!(|text: &str| {
         let again = Profile::parse(profile.to_json().as_bytes()).expect("its own text");
         assert_eq!((&again, again.sha256()), (&profile, profile.sha256()));
         for arch in Arch::ALL {
-            assert!(profile.plan(arch).filters.iter().all(|filter| filter.len() <= FILTER_MAX * 8));
+            assert!(profile.plan(arch).filters.iter().all(|filter| filter.len() <= MAX_FILTER_INSTRUCTIONS * 8));
         }
     }
 });

@@ -2,14 +2,14 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::proxy_v2::{Tls, header};
+use nova_supervisor::protocol::proxy_v2::{TlsInfo, encode_header};
 
 type Input<'a> = (u16, u16, &'a [u8], &'a str, Option<&'a [u8]>, &'a str, Option<&'a str>);
 
 fuzz_target!(|input: Input<'_>| {
     let (from, to, alpn, server_name, certificate, common_name, spiffe_id) = input;
-    let tls = Tls { version: "TLS 1.3", alpn, server_name, certificate, common_name, spiffe_id };
-    let Ok(bytes) = header(([10, 0, 0, 1], from).into(), ([10, 0, 0, 2], to).into(), Some(&tls)) else { return };
+    let tls = TlsInfo { version: "TLS 1.3", alpn, server_name, certificate, common_name, spiffe_id };
+    let Ok(bytes) = encode_header(([10, 0, 0, 1], from).into(), ([10, 0, 0, 2], to).into(), Some(&tls)) else { return };
     assert_eq!(usize::from(u16::from_be_bytes([bytes[14], bytes[15]])), bytes.len() - 16);
     let tlvs = read(&bytes[28..]);
     let find = |tlvs: &[(u8, Vec<u8>)], kind| tlvs.iter().find(|(is, _)| *is == kind).map(|(_, value)| value.clone());
@@ -21,12 +21,12 @@ fuzz_target!(|input: Input<'_>| {
 });
 
 fn read(mut bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
-    let mut all = Vec::new();
+    let mut tlvs = Vec::new();
     while let [kind, high, low, rest @ ..] = bytes {
         let (value, rest) = rest.split_at(usize::from(u16::from_be_bytes([*high, *low])));
-        all.push((*kind, value.to_vec()));
+        tlvs.push((*kind, value.to_vec()));
         bytes = rest;
     }
     assert!(bytes.is_empty());
-    all
+    tlvs
 }

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use nova_policy::compile::{Options, SourceText, compile_texts};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 
 const WORKLOADS: &str = include_str!("../../../policy/compiler/tests/data/decision-workloads.yaml");
 
 fuzz_target!(|text: &str| {
-    let options = Options { node: "node-1".to_owned(), lab: false };
+    let options = CompileOptions { node: "node-1".to_owned(), lab: false };
     let load = |_: &str| Ok(include_bytes!("../../../policy/compiler/tests/data/partner-ca.pem").to_vec());
     let table = SourceText { file: "endpoints.yaml", text: WORKLOADS };
     match compile_texts(SourceText { file: "rules.yaml", text }, table, &options, &load) {

@@ -2,22 +2,22 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::socks5::{Parsed, greeting, request};
+use nova_supervisor::protocol::socks5::{ParseStatus, parse_greeting, parse_request};
 
 fuzz_target!(|data: &[u8]| {
-    stays(greeting, data);
-    stays(request, data);
+    stays(parse_greeting, data);
+    stays(parse_request, data);
 });
 
-fn stays<T: PartialEq + std::fmt::Debug>(parse: impl Fn(&[u8]) -> Parsed<T>, data: &[u8]) {
+fn stays<T: PartialEq + std::fmt::Debug>(parse: impl Fn(&[u8]) -> ParseStatus<T>, data: &[u8]) {
     let mut len = 0;
     while let Some(bytes) = data.get(..len) {
         match parse(bytes) {
-            Parsed::Needs(more) => {
-                assert!(more > len);
-                len = more;
+            ParseStatus::Incomplete(needed) => {
+                assert!(needed > len);
+                len = needed;
             }
-            known => return assert_eq!(parse(data), known),
+            status => return assert_eq!(parse(data), status),
         }
     }
 }

@@ -2,11 +2,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::jwt::{KeySet, MAX_TOKEN, Peeked};
+use nova_supervisor::jwt::{KeySet, MAX_TOKEN_LEN, UnverifiedToken};
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(peeked) = Peeked::parse(bytes) {
-        assert!(bytes.len() <= MAX_TOKEN && peeked.algorithm.len() <= bytes.len());
+    if let Ok(peeked) = UnverifiedToken::parse(bytes) {
+        assert!(bytes.len() <= MAX_TOKEN_LEN && peeked.algorithm.len() <= bytes.len());
     }
     let _ = KeySet::parse("fuzz", bytes);
 });

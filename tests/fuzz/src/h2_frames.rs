@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use nova_supervisor::protocol::framing::{Flood, Frames, Peer, StreamRefusal};
+use nova_supervisor::protocol::framing::{FloodKind, FrameTracker, PeerRole, StreamRejection};
 
-use crate::{HEADERS, PREFACE, frames};
+use crate::{HEADERS, PREFACE_LEN, frames};
 
 const DATA: u8 = 0;
 const SETTINGS: u8 = 4;
@@ -21,8 +21,8 @@ const MAX_BYTES: usize = 128 * 1024;
 /// Everything that the limiter reported, and the bytes that it accepted.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
-    flood: Option<Flood>,
-    refused: Vec<StreamRefusal>,
+    flood: Option<FloodKind>,
+    rejected: Vec<StreamRejection>,
     dropped: Vec<u32>,
     highest: u32,
     received: Vec<u8>,
@@ -33,7 +33,7 @@ struct Outcome {
 /// reported twice.
 pub fn check(data: &[u8]) {
     let Some((&first, steps)) = data.split_first() else { return };
-    let peer = if first & 1 == 0 { Peer::Client } else { Peer::Server };
+    let peer = if first & 1 == 0 { PeerRole::Client } else { PeerRole::Server };
     let outcome = run(peer, steps, usize::MAX);
     assert_eq!(run(peer, steps, usize::from(first >> 1).max(1)), outcome);
 
@@ -47,7 +47,7 @@ pub fn check(data: &[u8]) {
             DATA | HEADERS if !ended.contains(&frame.stream) => payloads += 1,
             _ => {}
         }
-        if frame.kind == HEADERS && peer == Peer::Client {
+        if frame.kind == HEADERS && peer == PeerRole::Client {
             opened.insert(frame.stream);
         }
         if matches!(frame.kind, DATA | HEADERS) && has_flag && opened.contains(&frame.stream) {
@@ -57,16 +57,16 @@ pub fn check(data: &[u8]) {
     assert!(pings <= 1000 + 4 * payloads, "{pings} PINGs for {payloads} frames with payload");
     assert!(settings <= 32, "{settings} SETTINGS");
     // The step that floods may open streams too.
-    assert!(outcome.flood.is_some() || outcome.refused.len() + outcome.dropped.len() <= opened.len());
+    assert!(outcome.flood.is_some() || outcome.rejected.len() + outcome.dropped.len() <= opened.len());
 }
 
 /// Runs the steps until the first flood, on a fixed clock.
-fn run(peer: Peer, mut steps: &[u8], read_size: usize) -> Outcome {
+fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
     let now = Instant::now();
-    let (mut limiter, mut outcome) = (Frames::new(peer, now), Outcome::default());
+    let (mut limiter, mut outcome) = (FrameTracker::new(peer, now), Outcome::default());
     match peer {
-        Peer::Client => assert_eq!(limiter.received(&[0; PREFACE], now), Ok(())),
-        Peer::Server => assert!(!limiter.sent(&[0; PREFACE])),
+        PeerRole::Client => assert_eq!(limiter.on_received(&[0; PREFACE_LEN], now), Ok(())),
+        PeerRole::Server => assert!(!limiter.on_sent(&[0; PREFACE_LEN])),
     }
     while let [step, length, rest @ ..] = steps
         && outcome.received.len() + outcome.sent.len() < MAX_BYTES
@@ -74,10 +74,10 @@ fn run(peer: Peer, mut steps: &[u8], read_size: usize) -> Outcome {
         let (unit, rest) = rest.split_at(rest.len().min(usize::from(*length)));
         let bytes = unit.repeat(usize::from(step >> 1) + 1);
         if step & 1 == 1 {
-            bytes.chunks(read_size).for_each(|write| _ = limiter.sent(write));
-            outcome.refused.extend(std::iter::from_fn(|| limiter.refused()));
+            bytes.chunks(read_size).for_each(|write| _ = limiter.on_sent(write));
+            outcome.rejected.extend(std::iter::from_fn(|| limiter.pop_rejection()));
             outcome.sent.extend(bytes);
-        } else if let Err(flood) = bytes.chunks(read_size).try_for_each(|read| limiter.received(read, now)) {
+        } else if let Err(flood) = bytes.chunks(read_size).try_for_each(|read| limiter.on_received(read, now)) {
             outcome.flood = Some(flood);
             break;
         } else {
@@ -85,6 +85,6 @@ fn run(peer: Peer, mut steps: &[u8], read_size: usize) -> Outcome {
         }
         steps = rest;
     }
-    outcome.dropped.extend(std::iter::from_fn(|| limiter.dropped()));
-    Outcome { highest: limiter.highest(), ..outcome }
+    outcome.dropped.extend(std::iter::from_fn(|| limiter.pop_dropped()));
+    Outcome { highest: limiter.highest_stream_id(), ..outcome }
 }

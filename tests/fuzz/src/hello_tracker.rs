@@ -3,14 +3,14 @@
 //! Input: one byte for the expected TLS (lowest two bits) and the size of each read, then steps. A step is two bytes
 //! for the sender (highest bit: the server) and a length, and that many bytes.
 
-use nova_supervisor::protocol::client_hello::{Expected, Tracker, Violation};
+use nova_supervisor::protocol::client_hello::{ExpectedTls, SniTracker, SniViolation};
 
 const HOST: &str = "api.test";
 const HANDSHAKE: u8 = 0x16;
 /// PostgreSQL's SSLRequest and GSSENCRequest without their last byte.
 const POSTGRES_REQUEST: [u8; 7] = [0, 0, 0, 8, 0x04, 0xd2, 0x16];
 /// The random of a HelloRetryRequest (RFC 8446, Section 4.1.3).
-const RETRY: &[u8; 32] = b"\xcf\x21\xad\x74\xe5\x9a\x61\x11\xbe\x1d\x8c\x02\x1e\x65\xb8\x91\
+const HELLO_RETRY_RANDOM: &[u8; 32] = b"\xcf\x21\xad\x74\xe5\x9a\x61\x11\xbe\x1d\x8c\x02\x1e\x65\xb8\x91\
     \xc2\xa2\x11\x16\x7a\xbb\x8c\x5e\x07\x9e\x09\xe2\xc8\xa8\x33\x9c";
 
 struct Step<'a> {
@@ -22,7 +22,7 @@ struct Step<'a> {
 /// a lenient server finds no other name in them.
 pub fn check(data: &[u8]) {
     let Some((&first, mut rest)) = data.split_first() else { return };
-    let expected = [Expected::Name(HOST), Expected::NameIfPresent(HOST), Expected::NoTls, Expected::Any];
+    let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];
     let expected = expected[usize::from(first & 3)];
     let mut steps = Vec::new();
     while let [high, low, after @ ..] = rest {
@@ -30,11 +30,11 @@ pub fn check(data: &[u8]) {
         (bytes, rest) = after.split_at(after.len().min(u16::from_be_bytes([high & 0x7f, *low]).into()));
         steps.push(Step { is_server: high & 0x80 != 0, bytes });
     }
-    let from = |is_server| steps.iter().filter(move |step| step.is_server == is_server).map(|step| step.bytes);
-    let sent = from(false).collect::<Vec<_>>().concat();
-    let checked_hellos = match from(true).collect::<Vec<_>>()[..] {
+    let sent_by = |is_server| steps.iter().filter(move |step| step.is_server == is_server).map(|step| step.bytes);
+    let sent = sent_by(false).collect::<Vec<_>>().concat();
+    let checked_hellos = match sent_by(true).collect::<Vec<_>>()[..] {
         [] => usize::MAX,
-        [reply @ [HANDSHAKE, _, _, 0, 38..=255, 2, ..]] if reply.get(11..43) == Some(RETRY) => 2,
+        [reply @ [HANDSHAKE, _, _, 0, 38..=255, 2, ..]] if reply.get(11..43) == Some(HELLO_RETRY_RANDOM) => 2,
         _ => 1,
     };
     let verdicts = [usize::MAX, usize::from(first >> 2).max(1)].map(|read_size| {
@@ -43,9 +43,9 @@ pub fn check(data: &[u8]) {
         assert!(if verdict.is_ok() { sent == forwarded } else { sent.starts_with(&forwarded) });
         for name in server_names(&forwarded, checked_hellos) {
             match expected {
-                Expected::Any => {}
-                Expected::NoTls => assert!(forwarded.starts_with(&POSTGRES_REQUEST), "TLS for {name} was forwarded"),
-                Expected::Name(_) | Expected::NameIfPresent(_) => assert_eq!(name, HOST),
+                ExpectedTls::Any => {}
+                ExpectedTls::NoTls => assert!(forwarded.starts_with(&POSTGRES_REQUEST), "TLS for {name} was forwarded"),
+                ExpectedTls::Name(_) | ExpectedTls::NameIfPresent(_) => assert_eq!(name, HOST),
             }
         }
         verdict
@@ -54,8 +54,8 @@ pub fn check(data: &[u8]) {
 }
 
 /// Returns whether the tracker was done before the client closed.
-fn run(expected: Expected<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, Violation> {
-    let mut tracker = Tracker::new(expected);
+fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, SniViolation> {
+    let mut tracker = SniTracker::new(expected);
     for step in steps {
         for read in step.bytes.chunks(read_size) {
             if step.is_server {
@@ -80,7 +80,7 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
     let mut handshake = Vec::new();
     while let [kind @ 0x14..=0x18, _, _, rest @ ..] = stream {
         stream = rest;
-        let payload = vector(&mut stream, 2);
+        let payload = read_vector(&mut stream, 2);
         handshake.extend(if *kind == HANDSHAKE { payload } else { &[] });
     }
     let (mut messages, mut names) = (&handshake[..], Vec::new());
@@ -88,21 +88,21 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
         let [1, rest @ ..] = messages else { break };
         messages = rest;
         // The version and the random, then the session ID, the cipher suites and the compression methods.
-        let mut hello = vector(&mut messages, 3).get(34..).unwrap_or_default();
+        let mut hello = read_vector(&mut messages, 3).get(34..).unwrap_or_default();
         for width in [1, 2, 1] {
-            vector(&mut hello, width);
+            read_vector(&mut hello, width);
         }
         // A server that cannot reach the extensions reads no further hello.
         if hello.is_empty() {
             break;
         }
-        let mut extensions = vector(&mut hello, 2);
+        let mut extensions = read_vector(&mut hello, 2);
         while let Some((kind, rest)) = extensions.split_first_chunk() {
             extensions = rest;
-            let mut list = vector(&mut vector(&mut extensions, 2), 2);
+            let mut list = read_vector(&mut read_vector(&mut extensions, 2), 2);
             while let ([0, 0], [0, rest @ ..]) = (kind, list) {
                 list = rest;
-                names.push(String::from_utf8_lossy(vector(&mut list, 2)).trim_end_matches('.').to_ascii_lowercase());
+                names.push(String::from_utf8_lossy(read_vector(&mut list, 2)).trim_end_matches('.').to_ascii_lowercase());
             }
         }
     }
@@ -110,7 +110,7 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
 }
 
 /// Takes a TLS vector with a length of `width` bytes, or as much of it as there is.
-fn vector<'a>(bytes: &mut &'a [u8], width: usize) -> &'a [u8] {
+fn read_vector<'a>(bytes: &mut &'a [u8], width: usize) -> &'a [u8] {
     let (length, rest) = bytes.split_at(width.min(bytes.len()));
     let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
     let (contents, rest) = rest.split_at(length.min(rest.len()));

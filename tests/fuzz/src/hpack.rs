@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
-use nova_daemon::socket_names::SocketNames;
+use nova_daemon::socket_names::AuthorityRewriter;
 
-use crate::{HEADERS, PREFACE, frames};
+use crate::{HEADERS, PREFACE_LEN, frames};
 
 const CONTINUATION: u8 = 9;
 const PADDED: u8 = 0x08;
@@ -16,30 +16,30 @@ const HUFFMAN: u8 = 0x80;
 /// Checks that the output does not depend on the reads, and that exactly the literal authorities are rewritten.
 pub fn check(data: &[u8]) {
     let Some((&read_size, input)) = data.split_first() else { return };
-    for is_any in [false, true] {
-        let output = rewrite(input, is_any, usize::MAX);
-        assert_eq!(rewrite(input, is_any, usize::from(read_size).max(1)), output);
+    for rewrite_all in [false, true] {
+        let output = rewrite(input, rewrite_all, usize::MAX);
+        assert_eq!(rewrite(input, rewrite_all, usize::from(read_size).max(1)), output);
         let mut expected = input.to_vec();
         for positions in header_blocks(input) {
-            let mut block = Block { bytes: positions.iter().map(|at| input[*at]).collect(), at: 0 };
+            let mut block = Block { bytes: positions.iter().map(|pos| input[*pos]).collect(), pos: 0 };
             let mut valid = 0;
-            while block.rewrite_field(is_any).is_some() {
-                valid = block.at;
+            while block.rewrite_field(rewrite_all).is_some() {
+                valid = block.pos;
             }
             // h2 rejects a block with a malformed field, so the bytes from there on may have any value.
-            for (index, at) in positions.into_iter().enumerate() {
-                expected[at] = if index < valid { block.bytes[index] } else { output[at] };
+            for (index, pos) in positions.into_iter().enumerate() {
+                expected[pos] = if index < valid { block.bytes[index] } else { output[pos] };
             }
         }
         assert_eq!(output, expected);
     }
 }
 
-fn rewrite(input: &[u8], is_any: bool, read_size: usize) -> Vec<u8> {
-    let mut names = if is_any { SocketNames::any() } else { SocketNames::default() };
-    let mut bytes = [&[0; PREFACE], input].concat();
-    bytes.chunks_mut(read_size).for_each(|read| names.rename(read));
-    bytes.split_off(PREFACE)
+fn rewrite(input: &[u8], rewrite_all: bool, read_size: usize) -> Vec<u8> {
+    let mut rewriter = if rewrite_all { AuthorityRewriter::rewrite_all() } else { AuthorityRewriter::default() };
+    let mut bytes = [&[0; PREFACE_LEN], input].concat();
+    bytes.chunks_mut(read_size).for_each(|read| rewriter.rewrite(read));
+    bytes.split_off(PREFACE_LEN)
 }
 
 /// Returns the positions of the bytes of each header block (RFC 9113, Sections 6.2 and 6.10).
@@ -65,12 +65,12 @@ fn header_blocks(input: &[u8]) -> Vec<Vec<usize>> {
 /// A reference implementation that sees a whole header block at once (RFC 7541, Sections 5 and 6).
 struct Block {
     bytes: Vec<u8>,
-    at: usize,
+    pos: usize,
 }
 
 impl Block {
-    fn rewrite_field(&mut self, is_any: bool) -> Option<()> {
-        let index = match *self.bytes.get(self.at)? {
+    fn rewrite_field(&mut self, rewrite_all: bool) -> Option<()> {
+        let index = match *self.bytes.get(self.pos)? {
             0x80.. => return self.integer(7).map(drop),
             0x40.. => self.integer(6)?,
             0x20.. => return self.integer(5).map(drop),
@@ -81,7 +81,7 @@ impl Block {
             self.bytes[length] & HUFFMAN == 0 && self.bytes[name] == *b":authority"
         });
         let (length, value) = self.string()?;
-        if is_authority && is_any {
+        if is_authority && rewrite_all {
             self.bytes[length] &= !HUFFMAN;
             self.bytes[value].fill(b'x');
         } else if is_authority && self.bytes[length] & HUFFMAN == 0 {
@@ -92,9 +92,9 @@ impl Block {
 
     /// Returns the positions of a string's first length byte and of its contents.
     fn string(&mut self) -> Option<(usize, Range<usize>)> {
-        let (first, length) = (self.at, self.integer(7)?);
-        let contents = self.at..self.at + length;
-        self.at = contents.end;
+        let (first, length) = (self.pos, self.integer(7)?);
+        let contents = self.pos..self.pos + length;
+        self.pos = contents.end;
         (contents.end <= self.bytes.len()).then_some((first, contents))
     }
 
@@ -116,7 +116,7 @@ impl Block {
     }
 
     fn byte(&mut self) -> Option<usize> {
-        self.at += 1;
-        self.bytes.get(self.at - 1).map(|byte| usize::from(*byte))
+        self.pos += 1;
+        self.bytes.get(self.pos - 1).map(|byte| usize::from(*byte))
     }
 }

@@ -8,7 +8,7 @@ pub mod hpack;
 use std::ops::Range;
 
 /// The length of the HTTP/2 client preface.
-const PREFACE: usize = 24;
+const PREFACE_LEN: usize = 24;
 const HEADERS: u8 = 1;
 
 /// An HTTP/2 frame, parsed independently of the code under test.
@@ -22,11 +22,11 @@ struct Frame {
 
 /// Returns the frames whose header is complete.
 fn frames(bytes: &[u8]) -> impl Iterator<Item = Frame> {
-    let mut at = 0;
+    let mut offset = 0;
     std::iter::from_fn(move || {
-        let &[l0, l1, l2, kind, flags, s0, s1, s2, s3] = bytes.get(at..)?.first_chunk()?;
-        let payload = at + 9..at + 9 + u32::from_be_bytes([0, l0, l1, l2]) as usize;
-        at = payload.end;
+        let &[l0, l1, l2, kind, flags, s0, s1, s2, s3] = bytes.get(offset..)?.first_chunk()?;
+        let payload = offset + 9..offset + 9 + u32::from_be_bytes([0, l0, l1, l2]) as usize;
+        offset = payload.end;
         Some(Frame { kind, flags, stream: u32::from_be_bytes([s0 & 0x7f, s1, s2, s3]), payload })
     })
 }
@@ -44,10 +44,10 @@ mod tests {
             println!("{}", path.display());
             let seed = std::fs::read(path).expect("readable");
             check(&seed);
-            for (at, bit) in (0..seed.len().min(256)).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
-                let mut changed = seed.clone();
-                changed[at] ^= bit;
-                check(&changed);
+            for (offset, bit) in (0..seed.len().min(256)).flat_map(|offset| [(offset, 0x01), (offset, 0x80)]) {
+                let mut mutated = seed.clone();
+                mutated[offset] ^= bit;
+                check(&mutated);
             }
         }
     }

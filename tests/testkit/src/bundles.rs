@@ -8,11 +8,11 @@ use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 use nova_engine::data::NodeData;
 use nova_engine::engine::Evaluator;
 use nova_engine::input::Input;
-use nova_policy::compile::{Options, SourceText, compile_texts};
-use nova_policy::publish::{self, Publish};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::publish::{self, PublishOptions};
 use nova_supervisor::config::{BundleSource, PolicyConfig};
 use nova_supervisor::policy::active::PolicyCell;
-use nova_supervisor::policy::bundles::{BundleFeed, StoreError, Timing};
+use nova_supervisor::policy::bundles::{BundleFeed, StoreError, FetchTiming};
 
 pub const NODE: &str = "node-1";
 pub const KEY_ID: &str = "release";
@@ -55,53 +55,53 @@ rules:
     http: {methods: [GET], paths: [\"/**\"]}
 ";
 
-pub struct Node {
+pub struct BundleFixture {
     pub dir: tempfile::TempDir,
     pub config: PolicyConfig,
     /// Where bundles are published.
     pub file: PathBuf,
     pub cell: Arc<PolicyCell>,
     /// Revisions in the order in which the hook was told.
-    pub told: Arc<Mutex<Vec<String>>>,
+    pub activated: Arc<Mutex<Vec<String>>>,
     key: SigningKey,
     /// When bundles are signed.
     clock: SystemTime,
 }
 
-impl Node {
+impl BundleFixture {
     /// A node in the time of [`now`].
     pub fn start() -> Self {
-        Self::at(now())
+        Self::with_clock(now())
     }
 
-    pub fn at(clock: SystemTime) -> Self {
+    pub fn with_clock(clock: SystemTime) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let pair = KeyPair::es256().expect("a key");
         let config = config_in(dir.path());
-        let node = Self {
+        let fixture = Self {
             file: dir.path().join("bundle.tar.gz"),
             key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a signing key"),
             dir,
             config,
             cell: Arc::default(),
-            told: Arc::default(),
+            activated: Arc::default(),
             clock,
         };
-        node.trust(&pair);
-        node
+        fixture.trust(&pair);
+        fixture
     }
 
     pub fn trust(&self, pair: &KeyPair) {
         let mut keys = VerifyKeys::default();
         keys.insert(KEY_ID, pair.algorithm, &pair.public_pem);
-        put(&self.config.keys, keys.to_json().as_bytes());
+        write_atomic(&self.config.keys, keys.to_json().as_bytes());
     }
 
     /// A feed that has not started.
     pub fn feed(&self) -> BundleFeed {
         let mut feed = self.open();
         // A program that another test starts holds the lock of a feed that has ended, until it runs.
-        crate::until("the store is free", || {
+        crate::wait_until("the store is free", || {
             if matches!(feed, Err(StoreError::InUse { .. })) {
                 feed = self.open();
             }
@@ -111,36 +111,36 @@ impl Node {
     }
 
     fn open(&self) -> Result<BundleFeed, StoreError> {
-        let told = Arc::clone(&self.told);
+        let activated = Arc::clone(&self.activated);
         let hook = Box::new(move |policy: &nova_engine::engine::Policy| {
-            told.lock().expect("no panic").push(policy.revision().to_owned());
+            activated.lock().expect("no panic").push(policy.revision().to_owned());
         });
         BundleFeed::open(&self.config, NODE, Arc::clone(&self.cell), hook)
     }
 
     /// A bundle for this node, good for a day.
     pub fn bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
-        self.bundle_until(serial, rules, 24 * HOUR)
+        self.bundle_with_ttl(serial, rules, 24 * HOUR)
     }
 
-    pub fn bundle_until(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
-        signed_at(self.clock, &self.key, NODE, serial, rules, expires_in)
+    pub fn bundle_with_ttl(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+        signed_bundle_at(self.clock, &self.key, NODE, serial, rules, expires_in)
     }
 
     /// A bundle of compiled rules, whatever they are.
-    pub fn signed(&self, serial: u64, data: &NodeData) -> Vec<u8> {
-        let now = seconds(self.clock);
-        let how = Publish { key: &self.key, key_id: KEY_ID, serial, now, expires_in: 24 * HOUR };
-        publish::bundle_of(data, &how).expect("a bundle")
+    pub fn sign(&self, serial: u64, data: &NodeData) -> Vec<u8> {
+        let now = unix_seconds(self.clock);
+        let options = PublishOptions { key: &self.key, key_id: KEY_ID, serial, now, expires_in: 24 * HOUR };
+        publish::build_bundle(data, &options).expect("a bundle")
     }
 
     /// Puts a bundle in place as publishers do.
     pub fn publish(&self, bytes: &[u8]) {
-        put(&self.file, bytes);
+        write_atomic(&self.file, bytes);
     }
 
     /// Serial of what decides now.
-    pub fn active(&self) -> Option<u64> {
+    pub fn active_serial(&self) -> Option<u64> {
         self.cell.load().map(|policy| policy.serial())
     }
 
@@ -150,7 +150,7 @@ impl Node {
         self.cell.load().is_some_and(|policy| Evaluator::new().decide(&policy, &input).allow)
     }
 
-    pub fn stored(&self) -> Vec<String> {
+    pub fn stored_files(&self) -> Vec<String> {
         let entries = std::fs::read_dir(&self.config.store).expect("the store");
         let mut names: Vec<_> =
             entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("a name")).collect();
@@ -181,21 +181,21 @@ pub fn feed_in(dir: &Path, cell: Arc<PolicyCell>) -> BundleFeed {
     BundleFeed::open(&config_in(dir), NODE, cell, Box::new(|_| {})).expect("a store of our own")
 }
 
-pub fn signed(key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
-    signed_at(now(), key, node, serial, rules, expires_in)
+pub fn signed_bundle(key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+    signed_bundle_at(now(), key, node, serial, rules, expires_in)
 }
 
-fn signed_at(at: SystemTime, key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
-    let how = Publish { key, key_id: KEY_ID, serial, now: seconds(at), expires_in };
-    publish::bundle_of(&compiled(node, rules), &how).expect("a bundle")
+fn signed_bundle_at(time: SystemTime, key: &SigningKey, node: &str, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+    let options = PublishOptions { key, key_id: KEY_ID, serial, now: unix_seconds(time), expires_in };
+    publish::build_bundle(&compile_rules(node, rules), &options).expect("a bundle")
 }
 
 /// What a bundle of these rules has for a node.
-pub fn compiled(node: &str, rules: &str) -> NodeData {
+pub fn compile_rules(node: &str, rules: &str) -> NodeData {
     compile_texts(
         SourceText { file: "rules.yaml", text: rules },
         SourceText { file: "endpoints.yaml", text: WORKLOADS },
-        &Options { node: node.to_owned(), lab: false },
+        &CompileOptions { node: node.to_owned(), lab: false },
         &|name| Err(std::io::Error::other(name.to_owned())),
     )
     .expect("rules without a mistake")
@@ -210,26 +210,26 @@ pub fn later(seconds: u64) -> SystemTime {
     now() + Duration::from_secs(seconds)
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).expect("after 1970").as_secs()
 }
 
 /// A feed that asks a server often, and gives up as soon as a busy machine allows.
-pub fn impatient() -> Timing {
-    Timing {
-        first: Duration::from_millis(20),
-        longest: Duration::from_millis(200),
+pub fn fast_timing() -> FetchTiming {
+    FetchTiming {
+        initial_backoff: Duration::from_millis(20),
+        max_backoff: Duration::from_millis(200),
         interval: Duration::from_millis(30),
-        shortest: Duration::from_millis(30),
-        patience: Duration::from_secs(3),
+        min_interval: Duration::from_millis(30),
+        timeout: Duration::from_secs(3),
     }
 }
 
 /// Writes beside the place and renames.
-pub fn put(path: &Path, bytes: &[u8]) {
-    let beside = path.with_extension("new");
-    std::fs::write(&beside, bytes).expect("written");
-    std::fs::rename(&beside, path).expect("renamed");
+pub fn write_atomic(path: &Path, bytes: &[u8]) {
+    let tmp_path = path.with_extension("new");
+    std::fs::write(&tmp_path, bytes).expect("written");
+    std::fs::rename(&tmp_path, path).expect("renamed");
 }
 
 pub const X_READS_B: &str = r#"{"direction":"egress","phase":"request","source":"x","dest_host":"b.t.nova","dest_port":443,"method":"GET","path":"/v1/things"}"#;

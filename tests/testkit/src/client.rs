@@ -4,25 +4,25 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 
-use nova_supervisor::identity::Issued;
+use nova_supervisor::identity::IssuedCertificate;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, StreamOwned, SupportedProtocolVersion};
 use socket2::{Domain, Socket, Type};
 
-use crate::any_server::AnyServer;
-use crate::{Answer, PATIENCE, read_answer};
+use crate::any_server::NoVerifier;
+use crate::{HttpResponse, TIMEOUT, read_response};
 
 /// Why there is no connection, or it ended.
 pub type TlsError = io::Error;
 
-pub struct Tls(StreamOwned<ClientConnection, TcpStream>);
+pub struct TlsClient(StreamOwned<ClientConnection, TcpStream>);
 
-impl Tls {
-    pub fn connect(from: &str, to: &str, who: Option<&Issued>) -> Result<Self, TlsError> {
-        Self::over(dial(from, to)?, config(who), "service-a.t.nova")
+impl TlsClient {
+    pub fn connect(from: &str, to: &str, identity: Option<&IssuedCertificate>) -> Result<Self, TlsError> {
+        Self::handshake(dial(from, to)?, client_config(identity), "service-a.t.nova")
     }
 
-    pub fn over(tcp: TcpStream, config: Arc<ClientConfig>, name: &str) -> Result<Self, TlsError> {
+    pub fn handshake(tcp: TcpStream, config: Arc<ClientConfig>, name: &str) -> Result<Self, TlsError> {
         let name = ServerName::try_from(name.to_owned()).expect("a name");
         let client = ClientConnection::new(config, name).map_err(io::Error::other)?;
         let mut stream = StreamOwned::new(client, tcp);
@@ -54,14 +54,14 @@ impl Tls {
         self.0.write_all(bytes.as_ref()).expect("sent");
     }
 
-    pub fn answer(&mut self) -> io::Result<Answer> {
-        read_answer(self)
+    pub fn read_response(&mut self) -> io::Result<HttpResponse> {
+        read_response(self)
     }
 
     /// One request, one answer.
-    pub fn ask(&mut self, request: impl AsRef<[u8]>) -> Answer {
+    pub fn round_trip(&mut self, request: impl AsRef<[u8]>) -> HttpResponse {
         self.send(request);
-        self.answer().expect("an answer")
+        self.read_response().expect("an answer")
     }
 
     /// Whether the server closes without another byte.
@@ -80,7 +80,7 @@ impl Tls {
     }
 }
 
-impl Read for Tls {
+impl Read for TlsClient {
     /// Also what the server said before it stopped reading: rustls' own stream wants to have written everything first.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let StreamOwned { conn, sock } = &mut self.0;
@@ -100,7 +100,7 @@ impl Read for Tls {
     }
 }
 
-impl Write for Tls {
+impl Write for TlsClient {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.0.write(buf)
     }
@@ -115,25 +115,25 @@ pub fn dial(from: &str, to: &str) -> io::Result<TcpStream> {
     let to: SocketAddr = to.parse().expect("an address");
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(from, 0).into())?;
-    socket.connect_timeout(&to.into(), PATIENCE)?;
+    socket.connect_timeout(&to.into(), TIMEOUT)?;
     let stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-pub fn config(who: Option<&Issued>) -> Arc<ClientConfig> {
-    config_of(who, rustls::DEFAULT_VERSIONS)
+pub fn client_config(identity: Option<&IssuedCertificate>) -> Arc<ClientConfig> {
+    client_config_with_versions(identity, rustls::DEFAULT_VERSIONS)
 }
 
-pub fn config_of(who: Option<&Issued>, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
+pub fn client_config_with_versions(identity: Option<&IssuedCertificate>, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(versions)
         .expect("versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer));
-    Arc::new(match who {
+        .with_custom_certificate_verifier(Arc::new(NoVerifier));
+    Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some(issued) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(issued.key_der().to_vec()));
@@ -142,11 +142,11 @@ pub fn config_of(who: Option<&Issued>, versions: &[&'static SupportedProtocolVer
     })
 }
 
-pub fn config_with(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Arc<ClientConfig> {
+pub fn client_config_with_cert(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyServer));
+        .with_custom_certificate_verifier(Arc::new(NoVerifier));
     Arc::new(builder.with_client_auth_cert(chain, key).expect("a usable key"))
 }

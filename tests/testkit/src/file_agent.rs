@@ -13,9 +13,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{Plan, Source, rows, token};
+use crate::{NodeOptions, EndpointSource, rows, boot_token};
 
-impl Plan {
+impl NodeOptions {
     /// The same on a node with an agent, which both instances call. It serves until the test's process ends.
     pub fn with_agent(self) -> Self {
         let prepare = |dir: &Path, _: &_| {
@@ -23,11 +23,11 @@ impl Plan {
                 start(dir);
             }
         };
-        Self { source: Source::Agent, prepare, ..self }
+        Self { source: EndpointSource::Agent, prepare, ..self }
     }
 }
 
-struct Agent {
+struct FileAgent {
     endpoints: Vec<Endpoint>,
     /// Instances that have a stream now.
     live: watch::Sender<u32>,
@@ -36,23 +36,23 @@ struct Agent {
 /// Listens on `novalet.sock` in the node's folder.
 fn start(dir: &Path) {
     let text = std::fs::read_to_string(dir.join("endpoints.yaml")).expect("the file of endpoints");
-    let agent = Agent { endpoints: rows::endpoints(&text).iter().map(endpoint).collect(), live: watch::Sender::new(0) };
+    let agent = FileAgent { endpoints: rows::endpoints(&text).iter().map(endpoint).collect(), live: watch::Sender::new(0) };
     let socket = dir.join("novalet.sock");
-    let (ready, is_ready) = std::sync::mpsc::channel();
+    let (ready_tx, ready_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let incoming = UnixListenerStream::new(UnixListener::bind(socket).expect("a free path"));
-            ready.send(()).expect("somebody waits");
+            ready_tx.send(()).expect("somebody waits");
             let service = SupervisorControlServer::new(agent);
             tonic::transport::Server::builder().serve_with_incoming(service, incoming).await.expect("served");
         });
     });
-    is_ready.recv().expect("it listens");
+    ready_rx.recv().expect("it listens");
 }
 
 #[tonic::async_trait]
-impl SupervisorControl for Agent {
+impl SupervisorControl for FileAgent {
     type SyncEndpointsStream = ReceiverStream<Result<EndpointUpdate, Status>>;
 
     async fn sync_endpoints(
@@ -62,22 +62,22 @@ impl SupervisorControl for Agent {
         let (updates, outgoing) = mpsc::channel(1);
         let (endpoints, live, mut acks) = (self.endpoints.clone(), self.live.clone(), request.into_inner());
         live.send_modify(|count| *count += 1);
-        let mut news = live.subscribe();
+        let mut live_rx = live.subscribe();
         tokio::spawn(async move {
-            let telling = async {
+            let send_updates = async {
                 for revision in 1.. {
-                    let live_slots = *news.borrow_and_update();
+                    let live_slots = *live_rx.borrow_and_update();
                     let op = Some(Op::Snapshot(Snapshot { endpoints: endpoints.clone() }));
                     let update = EndpointUpdate { op, revision, epoch: 1, live_slots };
-                    if updates.send(Ok(update)).await.is_err() || news.changed().await.is_err() {
+                    if updates.send(Ok(update)).await.is_err() || live_rx.changed().await.is_err() {
                         return;
                     }
                 }
             };
-            let listening = async { while let Ok(Some(_)) = acks.message().await {} };
+            let drain_acks = async { while let Ok(Some(_)) = acks.message().await {} };
             tokio::select! {
-                () = telling => {}
-                () = listening => {}
+                () = send_updates => {}
+                () = drain_acks => {}
             }
             live.send_modify(|count| *count -= 1);
         });
@@ -86,43 +86,43 @@ impl SupervisorControl for Agent {
 }
 
 /// A row of the file as the agent says it.
-fn endpoint(row: &Value) -> Endpoint {
-    let text = |key: &str| row[key].as_str().expect("a text").to_owned();
+fn endpoint(entry: &Value) -> Endpoint {
+    let text = |key: &str| entry[key].as_str().expect("a text").to_owned();
     let (workload, pod) = (text("workload_id"), text("pod_uid"));
     let hybrid = HybridVsock {
         file: "v.sock".to_owned(),
         vmm_uid: nix::unistd::getuid().as_raw(),
         vmm_gid: 0,
-        half_close: row["backend"]["hybrid"]["half_close"] == true,
+        half_close: entry["backend"]["hybrid"]["half_close"] == true,
     };
     Endpoint {
         spiffe_id: format!("spiffe://dev.invalid/t/{}/w/{workload}", text("tenant")),
         workload_id: workload,
-        boot_token: token(&pod).to_vec(),
+        boot_token: boot_token(&pod).to_vec(),
         pod_uid: pod,
         generation: 1,
         workload_ip: text("workload_ip"),
         backend: Some(Backend::Hybrid(hybrid)),
-        ports: row["ports"].as_array().into_iter().flatten().map(port).collect(),
+        ports: entry["ports"].as_array().into_iter().flatten().map(port).collect(),
         isolation: "shared".to_owned(),
         state: State::Ready.into(),
-        limits: Some(Limits { max_connections: number(&row["limits"]["max_connections"]), ..Limits::default() }),
+        limits: Some(Limits { max_connections: u32_or_default(&entry["limits"]["max_connections"]), ..Limits::default() }),
         ..Endpoint::default()
     }
 }
 
-fn port(row: &Value) -> Port {
+fn port(entry: &Value) -> Port {
     Port {
-        name: row["name"].as_str().expect("a name").to_owned(),
-        port: number(&row["port"]),
-        target_port: number(&row["target_port"]),
-        mode: if row["mode"] == "tcp" { Mode::Tcp } else { Mode::Mtls }.into(),
-        protocol: if row["protocol"] == "tcp" { Proto::Raw } else { Proto::Http }.into(),
+        name: entry["name"].as_str().expect("a name").to_owned(),
+        port: u32_or_default(&entry["port"]),
+        target_port: u32_or_default(&entry["target_port"]),
+        mode: if entry["mode"] == "tcp" { Mode::Tcp } else { Mode::Mtls }.into(),
+        protocol: if entry["protocol"] == "tcp" { Proto::Raw } else { Proto::Http }.into(),
         ..Port::default()
     }
 }
 
 /// 0, which stands for the default, where the file says nothing.
-fn number(value: &Value) -> u32 {
+fn u32_or_default(value: &Value) -> u32 {
     value.as_u64().and_then(|number| number.try_into().ok()).unwrap_or_default()
 }

@@ -11,58 +11,58 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 
-use crate::http::lower_names;
-use crate::{PATIENCE, Shared, read_request, until};
+use crate::http::lowercase_header_names;
+use crate::{TIMEOUT, Shared, read_request, wait_until};
 
-type Handler = Arc<dyn Fn(Link, &App) + Send + Sync>;
+type Handler = Arc<dyn Fn(GuestStream, &AppLog) + Send + Sync>;
 
 /// What the app of a guest saw.
 #[derive(Default)]
-pub struct App {
+pub struct AppLog {
     /// Every request, as the bytes that arrived.
     pub requests: Mutex<Vec<String>>,
     /// Connections on which anything arrived.
     pub connections: AtomicUsize,
 }
 
-impl App {
+impl AppLog {
     /// Notes a request, and that it is the first of its connection.
-    pub fn saw(&self, request: &str) {
-        self.requests.lock().expect("no panic").push(lower_names(request));
+    pub fn record(&self, request: &str) {
+        self.requests.lock().expect("no panic").push(lowercase_header_names(request));
     }
 
-    pub fn seen(&self) -> Vec<String> {
+    pub fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("no panic").clone()
     }
 }
 
-pub struct Guest {
+pub struct FakeGuest {
     socket: PathBuf,
     framed: bool,
-    pub app: Arc<App>,
+    pub app: Arc<AppLog>,
     handler: Shared<Handler>,
     /// While set, the muxer accepts and says nothing.
     pub stalled: Arc<AtomicBool>,
-    cut_off: Shared<Vec<u32>>,
+    blocked_pids: Shared<Vec<u32>>,
 }
 
-impl Guest {
+impl FakeGuest {
     /// Serves `<dir>/v.sock`; every port leads to an app that answers each request with 200.
     pub fn start(dir: &Path, framed: bool) -> Self {
         std::fs::create_dir_all(dir).expect("a folder");
         let socket = dir.join("v.sock");
         let listener = UnixListener::bind(&socket).expect("bound");
-        let app = Arc::<App>::default();
-        let handler: Shared<Handler> = Arc::new(Mutex::new(Arc::new(polite)));
+        let app = Arc::<AppLog>::default();
+        let handler: Shared<Handler> = Arc::new(Mutex::new(Arc::new(serve_ok)));
         let stalled = Arc::<AtomicBool>::default();
-        let (shared_app, shared, stall) = (Arc::clone(&app), Arc::clone(&handler), Arc::clone(&stalled));
-        let cut_off = Shared::<Vec<u32>>::default();
-        let unwanted = Arc::clone(&cut_off);
+        let (shared_app, shared_handler, stall) = (Arc::clone(&app), Arc::clone(&handler), Arc::clone(&stalled));
+        let blocked_pids = Shared::<Vec<u32>>::default();
+        let blocked = Arc::clone(&blocked_pids);
         std::thread::spawn(move || {
             let mut held = Vec::new();
             for stream in listener.incoming().flatten() {
-                let caller = getsockopt(&stream, PeerCredentials).expect("a Unix socket").pid();
-                if unwanted.lock().expect("no panic").contains(&caller.unsigned_abs()) {
+                let peer_pid = getsockopt(&stream, PeerCredentials).expect("a Unix socket").pid();
+                if blocked.lock().expect("no panic").contains(&peer_pid.unsigned_abs()) {
                     continue;
                 }
                 if stall.load(Ordering::SeqCst) {
@@ -72,47 +72,47 @@ impl Guest {
                 }
                 // A guest that goes on answers what was asked before, if only with a reset.
                 held.clear();
-                let (app, handler) = (Arc::clone(&shared_app), Arc::clone(&shared));
+                let (app, handler) = (Arc::clone(&shared_app), Arc::clone(&shared_handler));
                 std::thread::spawn(move || {
-                    if let Ok(Some(link)) = receive(stream) {
+                    if let Ok(Some(link)) = accept_link(stream) {
                         let handler = Arc::clone(&handler.lock().expect("no panic"));
                         handler(link, &app);
                     }
                 });
             }
         });
-        Self { socket, framed, app, handler, stalled, cut_off }
+        Self { socket, framed, app, handler, stalled, blocked_pids }
     }
 
     /// From now on the muxer closes new connections of these processes, and of no others. What is open goes on.
-    pub fn cut_off(&self, pids: &[u32]) {
-        *self.cut_off.lock().expect("no panic") = pids.to_vec();
+    pub fn block_pids(&self, pids: &[u32]) {
+        *self.blocked_pids.lock().expect("no panic") = pids.to_vec();
     }
 
     /// Replaces the app.
-    pub fn serve(&self, app: impl Fn(Link, &App) + Send + Sync + 'static) {
+    pub fn serve(&self, app: impl Fn(GuestStream, &AppLog) + Send + Sync + 'static) {
         *self.handler.lock().expect("no panic") = Arc::new(app);
     }
 
     /// Replaces the app by one that answers with `first` at once, and with `-last` when the sender says so.
-    pub fn serve_in_halves(&self) -> mpsc::Sender<()> {
-        let (go, wait) = mpsc::channel();
-        let wait = Mutex::new(wait);
+    pub fn serve_split_response(&self) -> mpsc::Sender<()> {
+        let (sender, receiver) = mpsc::channel();
+        let receiver = Mutex::new(receiver);
         self.serve(move |mut link, app| {
             while let Ok(request) = read_request(&mut link) {
-                app.saw(&request);
+                app.record(&request);
                 let _ = link.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nfirst");
-                let _ = wait.lock().expect("no panic").recv();
+                let _ = receiver.lock().expect("no panic").recv();
                 let _ = link.write_all(b"-last");
             }
         });
-        go
+        sender
     }
 
     /// Waits until the app has noticed the end of each of its connections, and noted what it got of them.
-    pub fn all_ended(&self) {
+    pub fn wait_idle(&self) {
         // The guest has one and who accepts for it another; all others are of connections.
-        until("the app's connections end", || Arc::strong_count(&self.app) == 2);
+        wait_until("the app's connections end", || Arc::strong_count(&self.app) == 2);
     }
 
     /// Connects to what the supervisor bound for this guest. Nothing is sent.
@@ -124,27 +124,27 @@ impl Guest {
         let mut path = self.socket.clone().into_os_string();
         path.push("_15001");
         let stream = UnixStream::connect(path)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(stream)
     }
 
     /// Connects and says hello.
-    pub fn dial(&self, kind: u8, token: [u8; 16], target: &str) -> Link {
+    pub fn dial(&self, kind: u8, token: [u8; 16], target: &str) -> GuestStream {
         loop {
             let mut stream = self.connect();
-            let began = Instant::now();
-            let is_said = stream.write_all(&hello(kind, self.framed, token, target)).is_ok();
+            let started = Instant::now();
+            let sent = stream.write_all(&encode_hello(kind, self.framed, token, target)).is_ok();
             // Beyond a limit the supervisor may have closed it by now. After two seconds it has done so because nothing was said, and a busy
             // machine may hold this thread up for as long.
-            if is_said || began.elapsed() < Duration::from_secs(2) {
-                return Link::new(stream, self.framed);
+            if sent || started.elapsed() < Duration::from_secs(2) {
+                return GuestStream::new(stream, self.framed);
             }
         }
     }
 }
 
-pub fn hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Vec<u8> {
+pub fn encode_hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Vec<u8> {
     let mut bytes = b"NOVR\x01".to_vec();
     bytes.extend([kind, u8::from(framed), u8::try_from(target.len()).expect("short")]);
     bytes.extend(token);
@@ -153,7 +153,7 @@ pub fn hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Vec<u8> {
 }
 
 /// The muxer's handshake and the relay's hello. `None`: not a connection to an app.
-fn receive(mut stream: UnixStream) -> io::Result<Option<Link>> {
+fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {
@@ -162,54 +162,54 @@ fn receive(mut stream: UnixStream) -> io::Result<Option<Link>> {
         line.push(byte[0]);
     }
     stream.write_all(b"OK 1073741824\n")?;
-    let mut head = [0; 24];
-    stream.read_exact(&mut head)?;
-    let mut target = vec![0; usize::from(head[7])];
+    let mut header = [0; 24];
+    stream.read_exact(&mut header)?;
+    let mut target = vec![0; usize::from(header[7])];
     stream.read_exact(&mut target)?;
     stream.write_all(&[0])?;
-    let mut link = Link::new(stream, head[6] & 1 == 1);
+    let mut link = GuestStream::new(stream, header[6] & 1 == 1);
     link.target = String::from_utf8(target).unwrap_or_default();
     Ok(Some(link))
 }
 
 /// Answers every request with 200 and its first line.
-pub fn polite(mut link: Link, app: &App) {
+pub fn serve_ok(mut link: GuestStream, app: &AppLog) {
     let mut first = true;
     while let Ok(request) = read_request(&mut link) {
         if std::mem::take(&mut first) {
             app.connections.fetch_add(1, Ordering::Relaxed);
         }
-        app.saw(&request);
+        app.record(&request);
         let line = request.lines().next().unwrap_or_default().to_owned();
         let is_head = line.starts_with("HEAD ");
-        let answer =
+        let response =
             format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{}", line.len(), if is_head { "" } else { &line });
-        if link.write_all(answer.as_bytes()).is_err() {
+        if link.write_all(response.as_bytes()).is_err() {
             return;
         }
     }
 }
 
 /// A connection between guest and supervisor, framed or not.
-pub struct Link {
+pub struct GuestStream {
     pub stream: UnixStream,
     framed: bool,
-    left: usize,
-    ended: bool,
+    remaining: usize,
+    eof: bool,
     /// Target of the supervisor's hello.
     pub target: String,
 }
 
-impl Link {
+impl GuestStream {
     pub fn new(stream: UnixStream, framed: bool) -> Self {
-        Self { stream, framed, left: 0, ended: false, target: String::new() }
+        Self { stream, framed, remaining: 0, eof: false, target: String::new() }
     }
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.write_all(bytes.as_ref()).expect("sent");
     }
 
-    pub fn another(&self) -> Self {
+    pub fn duplicate(&self) -> Self {
         Self::new(self.stream.try_clone().expect("a descriptor"), self.framed)
     }
 
@@ -223,10 +223,10 @@ impl Link {
     }
 
     /// Everything until the other side ends in good order.
-    pub fn rest(&mut self) -> io::Result<Vec<u8>> {
-        let mut all = Vec::new();
-        self.read_to_end(&mut all)?;
-        Ok(all)
+    pub fn read_remaining(&mut self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     /// Whether the connection is over, however that looks on this kind of link.
@@ -236,52 +236,52 @@ impl Link {
 
     pub fn wait_closed(&mut self) {
         self.stream.set_read_timeout(Some(Duration::from_millis(20))).expect("set");
-        until("the connection closes", || match self.read(&mut [0; 64 * 1024]) {
+        wait_until("the connection closes", || match self.read(&mut [0; 64 * 1024]) {
             Ok(read) => read == 0,
             Err(error) => !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
         });
     }
 }
 
-impl Read for Link {
+impl Read for GuestStream {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if !self.framed {
             return self.stream.read(buf);
         }
-        while self.left == 0 && !self.ended {
-            let mut head = [0; 3];
-            if self.stream.read(&mut head[..1])? == 0 {
+        while self.remaining == 0 && !self.eof {
+            let mut header = [0; 3];
+            if self.stream.read(&mut header[..1])? == 0 {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
-            self.stream.read_exact(&mut head[1..])?;
-            match head {
-                [0, high, low] => self.left = usize::from(u16::from_be_bytes([high, low])),
-                [1, 0, 0] => self.ended = true,
+            self.stream.read_exact(&mut header[1..])?;
+            match header {
+                [0, high, low] => self.remaining = usize::from(u16::from_be_bytes([high, low])),
+                [1, 0, 0] => self.eof = true,
                 [2, 0, 0] => return Err(io::ErrorKind::ConnectionReset.into()),
                 other => panic!("broken record head {other:?}"),
             }
         }
-        if self.ended {
+        if self.eof {
             return Ok(0);
         }
-        let wanted = buf.len().min(self.left);
-        let read = self.stream.read(&mut buf[..wanted])?;
-        self.left -= read;
+        let len = buf.len().min(self.remaining);
+        let read = self.stream.read(&mut buf[..len])?;
+        self.remaining -= read;
         if read == 0 { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(read) }
     }
 }
 
-impl Write for Link {
+impl Write for GuestStream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         if !self.framed {
             return self.stream.write(buf);
         }
-        let part = &buf[..buf.len().min(60_000)];
+        let chunk = &buf[..buf.len().min(60_000)];
         let mut record = vec![0];
-        record.extend(u16::try_from(part.len()).expect("short").to_be_bytes());
-        record.extend(part);
+        record.extend(u16::try_from(chunk.len()).expect("short").to_be_bytes());
+        record.extend(chunk);
         self.stream.write_all(&record)?;
-        Ok(part.len())
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

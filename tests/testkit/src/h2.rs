@@ -45,7 +45,7 @@ pub enum Event {
 
 /// All that was said on one stream until it ended.
 #[derive(Debug, Clone, Default)]
-pub struct Reply {
+pub struct H2Response {
     pub fields: Vec<Field>,
     pub body: Vec<u8>,
     pub trailers: Vec<Field>,
@@ -55,13 +55,13 @@ pub struct Reply {
     pub interim: usize,
 }
 
-impl Reply {
+impl H2Response {
     pub fn status(&self) -> u16 {
         self.get(":status").and_then(|status| status.parse().ok()).unwrap_or_else(|| panic!("no status in {self:?}"))
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
-        find(&self.fields, name)
+        find_field(&self.fields, name)
     }
 
     pub fn text(&self) -> String {
@@ -69,23 +69,23 @@ impl Reply {
     }
 }
 
-pub fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a str> {
+pub fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a str> {
     fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 /// One end of a connection.
-pub struct H2<S> {
+pub struct H2Conn<S> {
     pub io: S,
     /// Of the peer's fields.
     pub decoder: Decoder,
     block: Vec<u8>,
     /// Whether the windows of the peer are opened again for what was read.
-    pub credits: bool,
+    pub auto_window_update: bool,
     /// What may be sent on all streams together.
-    room: i64,
+    send_window: i64,
 }
 
-impl<S: Read + Write> H2<S> {
+impl<S: Read + Write> H2Conn<S> {
     /// A client with default settings.
     pub fn client(io: S) -> Self {
         Self::client_with(io, &[])
@@ -93,15 +93,15 @@ impl<S: Read + Write> H2<S> {
 
     /// A client with these settings.
     pub fn client_with(io: S, settings: &[(u16, u32)]) -> Self {
-        let mut h2 = Self::begun(io);
+        let mut h2 = Self::from_raw(io);
         h2.bytes(PREFACE);
         h2.settings(settings);
         h2
     }
 
     /// A client whose preface and settings are sent already.
-    pub fn begun(io: S) -> Self {
-        Self { io, decoder: Decoder::default(), block: Vec::new(), credits: true, room: 65_535 }
+    pub fn from_raw(io: S) -> Self {
+        Self { io, decoder: Decoder::default(), block: Vec::new(), auto_window_update: true, send_window: 65_535 }
     }
 
     /// A server with default settings, once the client's preface is there.
@@ -109,22 +109,22 @@ impl<S: Read + Write> H2<S> {
         let mut preface = [0; PREFACE.len()];
         io.read_exact(&mut preface)?;
         assert_eq!(preface, PREFACE, "{}", String::from_utf8_lossy(&preface));
-        let mut h2 = Self::begun(io);
+        let mut h2 = Self::from_raw(io);
         h2.settings(&[]);
         Ok(h2)
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.try_bytes(bytes).expect("sent");
+        self.try_send_raw(bytes).expect("sent");
     }
 
-    pub fn try_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.io.write_all(bytes)?;
         self.io.flush()
     }
 
     pub fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        self.bytes(&frame(kind, flags, stream, payload));
+        self.bytes(&encode_frame(kind, flags, stream, payload));
     }
 
     pub fn settings(&mut self, settings: &[(u16, u32)]) {
@@ -142,22 +142,22 @@ impl<S: Read + Write> H2<S> {
 
     /// A request without a body.
     pub fn request(&mut self, stream: u32, method: &str, path: &str) {
-        self.headers(stream, &head(method, path), true);
+        self.headers(stream, &request_headers(method, path), true);
     }
 
     /// A request without a body, and all of its answer.
-    pub fn ask(&mut self, stream: u32, method: &str, path: &str) -> Reply {
+    pub fn round_trip(&mut self, stream: u32, method: &str, path: &str) -> H2Response {
         self.request(stream, method, path);
-        self.reply(stream)
+        self.read_response(stream)
     }
 
     /// Sends payload once the connection's window has room for it.
     pub fn data(&mut self, stream: u32, bytes: &[u8], end: bool) {
         let length = i64::try_from(bytes.len()).expect("short");
-        while self.room < length {
-            self.frame().expect("room for more");
+        while self.send_window < length {
+            self.read_frame().expect("room for more");
         }
-        self.room -= length;
+        self.send_window -= length;
         self.send(DATA, u8::from(end) * END_STREAM, stream, bytes);
     }
 
@@ -165,30 +165,30 @@ impl<S: Read + Write> H2<S> {
         self.send(RST_STREAM, 0, stream, &code.to_be_bytes());
     }
 
-    pub fn window(&mut self, stream: u32, more: u32) {
-        self.send(WINDOW_UPDATE, 0, stream, &more.to_be_bytes());
+    pub fn window_update(&mut self, stream: u32, increment: u32) {
+        self.send(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
     }
 
     /// The next frame; settings and pings are acknowledged.
-    pub fn frame(&mut self) -> io::Result<Frame> {
+    pub fn read_frame(&mut self) -> io::Result<Frame> {
         loop {
-            let mut head = [0; 9];
-            self.io.read_exact(&mut head)?;
-            let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+            let mut header = [0; 9];
+            self.io.read_exact(&mut header)?;
+            let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
             let mut payload = vec![0; length];
             self.io.read_exact(&mut payload)?;
-            let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]) & 0x7fff_ffff;
-            let (kind, flags) = (head[3], head[4]);
+            let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & 0x7fff_ffff;
+            let (kind, flags) = (header[3], header[4]);
             match kind {
                 SETTINGS | PING if flags & ACK == 0 => {
-                    let back = if kind == PING { payload.as_slice() } else { &[] };
+                    let ack_payload = if kind == PING { payload.as_slice() } else { &[] };
                     // A peer that is on its way out does not need it any more.
-                    let _ = self.try_bytes(&frame(kind, ACK, 0, back));
+                    let _ = self.try_send_raw(&encode_frame(kind, ACK, 0, ack_payload));
                 }
                 _ => {}
             }
             if kind == WINDOW_UPDATE && stream == 0 {
-                self.room += i64::from(u32::from_be_bytes(payload[..4].try_into().expect("four bytes")));
+                self.send_window += i64::from(u32::from_be_bytes(payload[..4].try_into().expect("four bytes")));
             }
             if !matches!(kind, SETTINGS | PING) || flags & ACK != 0 {
                 return Ok(Frame { kind, flags, stream, payload });
@@ -197,11 +197,11 @@ impl<S: Read + Write> H2<S> {
     }
 
     /// The next thing that matters. An error is the end of the connection.
-    pub fn event(&mut self) -> io::Result<Event> {
+    pub fn next_event(&mut self) -> io::Result<Event> {
         loop {
-            let Frame { kind, flags, stream, payload } = self.frame()?;
+            let Frame { kind, flags, stream, payload } = self.read_frame()?;
             let end = flags & END_STREAM != 0;
-            let number = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().expect("four bytes"));
+            let read_u32 = |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().expect("four bytes"));
             match kind {
                 HEADERS | CONTINUATION => {
                     assert_eq!(flags & 0x28, 0, "no padding, no priority");
@@ -212,54 +212,54 @@ impl<S: Read + Write> H2<S> {
                     }
                 }
                 DATA => {
-                    if self.credits && !payload.is_empty() {
-                        let more = u32::try_from(payload.len()).expect("short");
-                        self.window(0, more);
+                    if self.auto_window_update && !payload.is_empty() {
+                        let increment = u32::try_from(payload.len()).expect("short");
+                        self.window_update(0, increment);
                         if !end {
-                            self.window(stream, more);
+                            self.window_update(stream, increment);
                         }
                     }
                     return Ok(Event::Data { stream, bytes: payload, end });
                 }
-                RST_STREAM => return Ok(Event::Reset { stream, code: number(0) }),
-                GOAWAY => return Ok(Event::GoAway { last: number(0) & 0x7fff_ffff, code: number(4) }),
+                RST_STREAM => return Ok(Event::Reset { stream, code: read_u32(0) }),
+                GOAWAY => return Ok(Event::GoAway { last: read_u32(0) & 0x7fff_ffff, code: read_u32(4) }),
                 _ => {}
             }
         }
     }
 
     /// Everything on `stream` until it ends. What comes for others is forgotten.
-    pub fn reply(&mut self, stream: u32) -> Reply {
-        self.try_reply(stream).expect("an answer")
+    pub fn read_response(&mut self, stream: u32) -> H2Response {
+        self.try_read_response(stream).expect("an answer")
     }
 
-    pub fn try_reply(&mut self, wanted: u32) -> io::Result<Reply> {
-        let mut reply = Reply::default();
+    pub fn try_read_response(&mut self, stream_id: u32) -> io::Result<H2Response> {
+        let mut response = H2Response::default();
         loop {
-            match self.event()? {
-                Event::Headers { stream, fields, end } if stream == wanted => {
-                    if find(&fields, ":status").is_some_and(|status| status.starts_with('1')) {
-                        reply.interim += 1;
+            match self.next_event()? {
+                Event::Headers { stream, fields, end } if stream == stream_id => {
+                    if find_field(&fields, ":status").is_some_and(|status| status.starts_with('1')) {
+                        response.interim += 1;
                         continue;
                     }
-                    if reply.fields.is_empty() {
-                        reply.fields = fields;
+                    if response.fields.is_empty() {
+                        response.fields = fields;
                     } else {
-                        reply.trailers = fields;
+                        response.trailers = fields;
                     }
                     if end {
-                        return Ok(reply);
+                        return Ok(response);
                     }
                 }
-                Event::Data { stream, bytes, end } if stream == wanted => {
-                    reply.body.extend(bytes);
+                Event::Data { stream, bytes, end } if stream == stream_id => {
+                    response.body.extend(bytes);
                     if end {
-                        return Ok(reply);
+                        return Ok(response);
                     }
                 }
-                Event::Reset { stream, code } if stream == wanted => {
-                    reply.reset = Some(code);
-                    return Ok(reply);
+                Event::Reset { stream, code } if stream == stream_id => {
+                    response.reset = Some(code);
+                    return Ok(response);
                 }
                 Event::GoAway { code, .. } if code != NO_ERROR => {
                     return Err(io::Error::other(format!("GOAWAY {code}")));
@@ -270,9 +270,9 @@ impl<S: Read + Write> H2<S> {
     }
 
     /// The code of the GOAWAY with which the peer ends the connection; `None` when it ends without one.
-    pub fn goaway(&mut self) -> Option<u32> {
+    pub fn read_goaway(&mut self) -> Option<u32> {
         loop {
-            match self.event() {
+            match self.next_event() {
                 Ok(Event::GoAway { code, .. }) => return Some(code),
                 Ok(_) => {}
                 Err(_) => return None,
@@ -281,7 +281,7 @@ impl<S: Read + Write> H2<S> {
     }
 }
 
-pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn encode_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("short");
     let mut bytes = length.to_be_bytes()[1..].to_vec();
     bytes.extend([kind, flags]);
@@ -291,6 +291,6 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// The fields that every request has.
-pub fn head<'a>(method: &'a str, path: &'a str) -> Vec<(&'a str, &'a str)> {
+pub fn request_headers<'a>(method: &'a str, path: &'a str) -> Vec<(&'a str, &'a str)> {
     vec![(":method", method), (":scheme", "https"), (":authority", "service-a.t.nova"), (":path", path)]
 }

@@ -10,20 +10,20 @@ pub fn encode(fields: &[(&str, &str)]) -> Vec<u8> {
     for (name, value) in fields {
         block.push(0);
         for text in [name, value] {
-            integer(&mut block, 7, text.len());
+            write_integer(&mut block, 7, text.len());
             block.extend(text.bytes());
         }
     }
     block
 }
 
-fn integer(block: &mut Vec<u8>, bits: u32, mut value: usize) {
-    let most = (1 << bits) - 1;
-    if value < most {
+fn write_integer(block: &mut Vec<u8>, bits: u32, mut value: usize) {
+    let prefix_max = (1 << bits) - 1;
+    if value < prefix_max {
         return block.push(u8::try_from(value).expect("small"));
     }
-    block.push(u8::try_from(most).expect("small"));
-    value -= most;
+    block.push(u8::try_from(prefix_max).expect("small"));
+    value -= prefix_max;
     while value >= 128 {
         block.push(u8::try_from(value % 128 + 128).expect("small"));
         value /= 128;
@@ -36,7 +36,7 @@ fn integer(block: &mut Vec<u8>, bits: u32, mut value: usize) {
 pub struct Decoder {
     dynamic: VecDeque<Field>,
     /// Names of fields that nobody on the way may ever remember.
-    pub never: Vec<String>,
+    pub never_indexed: Vec<String>,
 }
 
 impl Decoder {
@@ -47,22 +47,22 @@ impl Decoder {
             match first {
                 0x80.. => {
                     let index = read_integer(&mut rest, 7);
-                    fields.push(self.at(index));
+                    fields.push(self.lookup(index));
                 }
                 0x40.. => {
-                    let field = self.literal(&mut rest, 6);
+                    let field = self.read_literal(&mut rest, 6);
                     self.dynamic.push_front(field.clone());
-                    self.shrink(4096);
+                    self.evict_to(4096);
                     fields.push(field);
                 }
                 0x20.. => {
                     let size = read_integer(&mut rest, 5);
-                    self.shrink(size);
+                    self.evict_to(size);
                 }
                 _ => {
-                    let field = self.literal(&mut rest, 4);
+                    let field = self.read_literal(&mut rest, 4);
                     if first >= 0x10 {
-                        self.never.push(field.0.clone());
+                        self.never_indexed.push(field.0.clone());
                     }
                     fields.push(field);
                 }
@@ -72,24 +72,24 @@ impl Decoder {
     }
 
     /// Whether a text is in what is remembered.
-    pub fn remembers(&self, text: &str) -> bool {
+    pub fn table_contains(&self, text: &str) -> bool {
         self.dynamic.iter().any(|(_, value)| value.contains(text))
     }
 
-    fn literal(&self, rest: &mut &[u8], bits: u32) -> Field {
+    fn read_literal(&self, rest: &mut &[u8], bits: u32) -> Field {
         let index = read_integer(rest, bits);
-        let name = if index == 0 { read_text(rest) } else { self.at(index).0 };
-        (name, read_text(rest))
+        let name = if index == 0 { read_string(rest) } else { self.lookup(index).0 };
+        (name, read_string(rest))
     }
 
-    fn at(&self, index: usize) -> Field {
-        match STATIC.get(index - 1) {
+    fn lookup(&self, index: usize) -> Field {
+        match STATIC_TABLE.get(index - 1) {
             Some((name, value)) => ((*name).to_owned(), (*value).to_owned()),
-            None => self.dynamic[index - 1 - STATIC.len()].clone(),
+            None => self.dynamic[index - 1 - STATIC_TABLE.len()].clone(),
         }
     }
 
-    fn shrink(&mut self, size: usize) {
+    fn evict_to(&mut self, size: usize) {
         while self.dynamic.iter().map(|(name, value)| name.len() + value.len() + 32).sum::<usize>() > size {
             self.dynamic.pop_back();
         }
@@ -97,10 +97,10 @@ impl Decoder {
 }
 
 fn read_integer(rest: &mut &[u8], bits: u32) -> usize {
-    let most = (1 << bits) - 1;
-    let mut value = usize::from(rest[0]) & most;
+    let prefix_max = (1 << bits) - 1;
+    let mut value = usize::from(rest[0]) & prefix_max;
     *rest = &rest[1..];
-    if value < most {
+    if value < prefix_max {
         return value;
     }
     let mut shift = 0;
@@ -115,23 +115,23 @@ fn read_integer(rest: &mut &[u8], bits: u32) -> usize {
     }
 }
 
-fn read_text(rest: &mut &[u8]) -> String {
+fn read_string(rest: &mut &[u8]) -> String {
     let is_huffman = rest[0] & 0x80 != 0;
     let length = read_integer(rest, 7);
     let (text, after) = rest.split_at(length);
     *rest = after;
-    if is_huffman { huffman(text) } else { String::from_utf8_lossy(text).into_owned() }
+    if is_huffman { decode_huffman(text) } else { String::from_utf8_lossy(text).into_owned() }
 }
 
-fn huffman(bytes: &[u8]) -> String {
+fn decode_huffman(bytes: &[u8]) -> String {
     let mut text = Vec::new();
     let (mut code, mut length) = (0u32, 0);
-    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| u32::from(byte >> at & 1))) {
+    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         (code, length) = (code << 1 | bit, length + 1);
-        if let Some(at) = HUFFMAN.iter().position(|known| *known == (code, length)) {
-            text.push(b' ' + u8::try_from(at).expect("ASCII"));
+        if let Some(index) = HUFFMAN.iter().position(|entry| *entry == (code, length)) {
+            text.push(b' ' + u8::try_from(index).expect("ASCII"));
             (code, length) = (0, 0);
-        } else if let Some((_, byte)) = BEYOND_ASCII.iter().find(|(known, _)| *known == (code, length)) {
+        } else if let Some((_, byte)) = HUFFMAN_NON_ASCII.iter().find(|(entry, _)| *entry == (code, length)) {
             text.push(*byte);
             (code, length) = (0, 0);
         }
@@ -140,7 +140,7 @@ fn huffman(bytes: &[u8]) -> String {
 }
 
 /// Those of the two bytes of `\u{f8}`.
-const BEYOND_ASCII: [((u32, u32), u8); 2] = [((0x7fff1, 19), 0xc3), ((0xfffea, 20), 0xb8)];
+const HUFFMAN_NON_ASCII: [((u32, u32), u8); 2] = [((0x7fff1, 19), 0xc3), ((0xfffea, 20), 0xb8)];
 
 /// The codes of printable ASCII, from the space on, each with its length in bits.
 #[rustfmt::skip]
@@ -158,7 +158,7 @@ const HUFFMAN: [(u32, u32); 95] = [
 ];
 
 #[rustfmt::skip]
-const STATIC: [(&str, &str); 61] = [
+const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""), (":method", "GET"), (":method", "POST"), (":path", "/"), (":path", "/index.html"),
     (":scheme", "http"), (":scheme", "https"), (":status", "200"), (":status", "204"), (":status", "206"),
     (":status", "304"), (":status", "400"), (":status", "404"), (":status", "500"), ("accept-charset", ""),

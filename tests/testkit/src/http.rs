@@ -3,21 +3,21 @@
 use std::io::{self, Read};
 
 /// One request: head and body, chunks as they came.
-pub fn read_request(from: &mut impl Read) -> io::Result<String> {
-    let head = read_head(from)?;
-    let body = read_body(from, &head, false)?;
+pub fn read_request(reader: &mut impl Read) -> io::Result<String> {
+    let head = read_head(reader)?;
+    let body = read_body(reader, &head, false)?;
     Ok(format!("{head}{}", String::from_utf8_lossy(&body)))
 }
 
 /// What a caller got.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
@@ -32,21 +32,21 @@ impl Answer {
 }
 
 /// One answer to a request that was not HEAD or CONNECT.
-pub fn read_answer(from: &mut impl Read) -> io::Result<Answer> {
-    read_answer_to(from, false)
+pub fn read_response(reader: &mut impl Read) -> io::Result<HttpResponse> {
+    read_response_with(reader, false)
 }
 
 /// One answer; interim ones are skipped.
-pub fn read_answer_to(from: &mut impl Read, without_body: bool) -> io::Result<Answer> {
+pub fn read_response_with(reader: &mut impl Read, without_body: bool) -> io::Result<HttpResponse> {
     loop {
-        let head = read_head(from)?;
+        let head = read_head(reader)?;
         let status = head.get(9..12).and_then(|code| code.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
         if (100..200).contains(&status) && status != 101 {
             continue;
         }
-        let none = without_body || matches!(status, 101 | 204 | 304);
-        let body = if none { Vec::new() } else { read_body(from, &head, true)? };
-        return Ok(Answer { status, head, body });
+        let bodyless = without_body || matches!(status, 101 | 204 | 304);
+        let body = if bodyless { Vec::new() } else { read_body(reader, &head, true)? };
+        return Ok(HttpResponse { status, head, body });
     }
 }
 
@@ -58,16 +58,16 @@ pub fn header(head: &str, name: &str) -> Option<String> {
 }
 
 /// Reads a message head and converts its header names to lower case.
-pub fn read_head(from: &mut impl Read) -> io::Result<String> {
-    read_raw_head(from).map(|head| lower_names(&head))
+pub fn read_head(reader: &mut impl Read) -> io::Result<String> {
+    read_raw_head(reader).map(|head| lowercase_header_names(&head))
 }
 
 /// Reads a message head exactly as it was sent.
-pub fn read_raw_head(from: &mut impl Read) -> io::Result<String> {
+pub fn read_raw_head(reader: &mut impl Read) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        from.read_exact(&mut byte)?;
+        reader.read_exact(&mut byte)?;
         head.push(byte[0]);
         if head.len() > 128 * 1024 {
             return Err(io::ErrorKind::InvalidData.into());
@@ -77,53 +77,53 @@ pub fn read_raw_head(from: &mut impl Read) -> io::Result<String> {
 }
 
 /// A message with the names of its headers in lower case: how they are spelled is for few tests to know.
-pub(crate) fn lower_names(message: &str) -> String {
+pub(crate) fn lowercase_header_names(message: &str) -> String {
     let end = message.find("\r\n\r\n").unwrap_or(message.len());
-    let (head, rest) = message.split_at(end);
-    head.split_inclusive("\r\n").enumerate().map(lower_name).chain([rest.to_owned()]).collect()
+    let (head, body) = message.split_at(end);
+    head.split_inclusive("\r\n").enumerate().map(lowercase_header_name).chain([body.to_owned()]).collect()
 }
 
-fn lower_name((at, line): (usize, &str)) -> String {
+fn lowercase_header_name((index, line): (usize, &str)) -> String {
     match line.split_once(':') {
-        Some((name, value)) if at > 0 => format!("{}:{value}", name.to_ascii_lowercase()),
+        Some((name, value)) if index > 0 => format!("{}:{value}", name.to_ascii_lowercase()),
         _ => line.to_owned(),
     }
 }
 
-fn read_body(from: &mut impl Read, head: &str, is_answer: bool) -> io::Result<Vec<u8>> {
+fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     if header(head, "transfer-encoding").is_some() {
         loop {
-            let line = read_line(from)?;
+            let line = read_line(reader)?;
             let size = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
             if size == 0 {
-                while read_line(from)? != "\r\n" {}
+                while read_line(reader)? != "\r\n" {}
                 return Ok(body);
             }
             let start = body.len();
             body.resize(start + size, 0);
-            from.read_exact(&mut body[start..])?;
-            read_line(from)?;
+            reader.read_exact(&mut body[start..])?;
+            read_line(reader)?;
         }
     }
     match header(head, "content-length").and_then(|length| length.parse().ok()) {
         Some(length) => {
             body.resize(length, 0);
-            from.read_exact(&mut body)?;
+            reader.read_exact(&mut body)?;
         }
-        None if is_answer => {
-            from.read_to_end(&mut body)?;
+        None if is_response => {
+            reader.read_to_end(&mut body)?;
         }
         None => {}
     }
     Ok(body)
 }
 
-fn read_line(from: &mut impl Read) -> io::Result<String> {
+fn read_line(reader: &mut impl Read) -> io::Result<String> {
     let mut line = Vec::new();
     while !line.ends_with(b"\r\n") {
         let mut byte = [0];
-        from.read_exact(&mut byte)?;
+        reader.read_exact(&mut byte)?;
         line.push(byte[0]);
     }
     String::from_utf8(line).map_err(io::Error::other)

@@ -9,14 +9,14 @@ use seccompiler::{
 
 /// Runs `test` on a thread for which, as for the processes that it starts, Landlock does not exist.
 pub fn without_landlock(test: impl FnOnce() + Send) {
-    failing([(libc::SYS_landlock_create_ruleset, Vec::new())], libc::ENOSYS, test);
+    with_failing_syscalls([(libc::SYS_landlock_create_ruleset, Vec::new())], libc::ENOSYS, test);
 }
 
 /// Runs `test` on a thread for which, as for the processes that it starts, `SO_PASSRIGHTS` (Linux 6.16) does not exist.
 pub fn without_passrights(test: impl FnOnce() + Send) {
     let option = SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 83).expect("a condition");
     let rules = vec![SeccompRule::new(vec![option]).expect("a rule")];
-    failing([libc::SYS_setsockopt, libc::SYS_getsockopt].map(|call| (call, rules.clone())), libc::ENOPROTOOPT, test);
+    with_failing_syscalls([libc::SYS_setsockopt, libc::SYS_getsockopt].map(|syscall| (syscall, rules.clone())), libc::ENOPROTOOPT, test);
 }
 
 /// Asserts that every thread of `pid` has a seccomp filter that it did not inherit from this thread.
@@ -31,10 +31,10 @@ pub fn assert_filtered(pid: u32) {
     assert!(!statuses.is_empty() && statuses.iter().all(|status| filters(status) > inherited), "{statuses:?}");
 }
 
-fn failing(calls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>, errno: i32, test: impl FnOnce() + Send) {
+fn with_failing_syscalls(syscalls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>, errno: i32, test: impl FnOnce() + Send) {
     let arch = std::env::consts::ARCH.try_into().expect("a supported architecture");
     let error = SeccompAction::Errno(errno.unsigned_abs());
-    let filter = SeccompFilter::new(calls.into_iter().collect(), SeccompAction::Allow, error, arch);
+    let filter = SeccompFilter::new(syscalls.into_iter().collect(), SeccompAction::Allow, error, arch);
     let program = BpfProgram::try_from(filter.expect("a filter")).expect("a program");
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -13,7 +13,7 @@ pub fn is_pending(socket: &impl AsRawFd) -> bool {
 
 /// Prints a measurement. Only `cargo xtask bench isolation`, which runs one scenario at a time, enforces `budget`.
 #[track_caller]
-pub fn report(what: &str, measured: Duration, budget: Duration) {
-    println!("{what}: {measured:.1?} (budget {budget:.1?})");
-    assert!(measured <= budget || std::env::var_os("NOVA_BENCH").is_none(), "{what}: over budget");
+pub fn report(label: &str, measured: Duration, budget: Duration) {
+    println!("{label}: {measured:.1?} (budget {budget:.1?})");
+    assert!(measured <= budget || std::env::var_os("NOVA_BENCH").is_none(), "{label}: over budget");
 }

@@ -48,64 +48,64 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 use nova_engine::data::NodeData;
-use nova_policy::compile::{Options, SourceText, compile_texts};
-use nova_policy::publish::{self, Publish};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::publish::{self, PublishOptions};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, Issued};
+use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use serde_json::{Value, json};
 
 use self::audit_log::AuditLog;
 
-pub use client::{Tls, TlsError, config, config_of, config_with, dial};
+pub use client::{TlsClient, TlsError, client_config, client_config_with_versions, client_config_with_cert, dial};
 pub use free_port::free_port;
-pub use guest::{App, Guest, Link, hello, polite};
+pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_ok};
 pub use hpack::encode as hpack_of;
-pub use http::{Answer, header, read_answer, read_answer_to, read_head, read_raw_head, read_request};
-pub use places::{supervisor, workspace_binary};
-use plan::config_text;
-pub use plan::{Plan, RULES, Source};
+pub use http::{HttpResponse, header, read_response, read_response_with, read_head, read_raw_head, read_request};
+pub use places::{supervisor_binary, workspace_binary};
+use plan::render_config;
+pub use plan::{NodeOptions, RULES, EndpointSource};
 pub use reserve::{free_net, free_uids};
 pub use upstream::{Upstream, server_config};
 
 /// Longer than anything here takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-pub const X: &str = "pod-x";
-pub const A: &str = "pod-a";
-pub const B: &str = "pod-b";
-pub const HTTPS: u16 = 8443;
-pub const RAW: u16 = 5432;
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const POD_X: &str = "pod-x";
+pub const POD_A: &str = "pod-a";
+pub const POD_B: &str = "pod-b";
+pub const HTTPS_PORT: u16 = 8443;
+pub const RAW_PORT: u16 = 5432;
 
 pub struct Node {
     pub dir: tempfile::TempDir,
     pub ca: DevCa,
-    pub partner: DevCa,
-    pub web: DevCa,
+    pub partner_ca: DevCa,
+    pub web_ca: DevCa,
     child: Mutex<Child>,
     pub pid: u32,
     net: String,
     key: SigningKey,
     serial: AtomicU64,
     endpoints: Mutex<String>,
-    guests: Vec<Guest>,
-    plan: Plan,
+    guests: Vec<FakeGuest>,
+    options: NodeOptions,
     audit: Mutex<AuditLog>,
 }
 
 /// While a descriptor without CLOEXEC is open, no other test of this process may start a program.
-static SPAWN: Mutex<()> = Mutex::new(());
+static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 impl Node {
     pub fn start() -> Self {
-        Self::with(Plan::default())
+        Self::start_with(NodeOptions::default())
     }
 
     /// Starts guests and supervisor and waits until service-a and b serve, if the plan has them for this supervisor.
-    pub fn with(plan: Plan) -> Self {
+    pub fn start_with(options: NodeOptions) -> Self {
         let net = free_net();
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let half_close = json!({"backend": {"hybrid": {"half_close": plan.half_close}}});
-        let endpoints = rows::edit_endpoint(&plan.endpoints, "*", half_close).replace("NET", &net);
-        let guests = [X, A, B].map(|pod| Guest::start(&dir.path().join("guests").join(pod), !plan.half_close)).into();
+        let half_close = json!({"backend": {"hybrid": {"half_close": options.half_close}}});
+        let endpoints = rows::edit_endpoint(&options.endpoints, "*", half_close).replace("NET", &net);
+        let guests = [POD_X, POD_A, POD_B].map(|pod| FakeGuest::start(&dir.path().join("guests").join(pod), !options.half_close)).into();
         let pair = KeyPair::es256().expect("a key");
         let ca = DevCa::generate().expect("a CA");
         fs::write(dir.path().join("keys.json"), {
@@ -115,13 +115,13 @@ impl Node {
         })
         .expect("written");
         fs::write(dir.path().join("endpoints.yaml"), &endpoints).expect("written");
-        (plan.prepare)(dir.path(), &ca);
-        let (child, pid) = spawn(dir.path(), &net, &plan, &ca, 0);
+        (options.prepare)(dir.path(), &ca);
+        let (child, pid) = spawn_supervisor(dir.path(), &net, &options, &ca, 0);
         let node = Self {
             dir,
             ca,
-            partner: DevCa::generate().expect("a CA"),
-            web: DevCa::generate().expect("a CA"),
+            partner_ca: DevCa::generate().expect("a CA"),
+            web_ca: DevCa::generate().expect("a CA"),
             child: Mutex::new(child),
             pid,
             net,
@@ -129,23 +129,23 @@ impl Node {
             serial: AtomicU64::new(0),
             endpoints: Mutex::new(endpoints),
             guests,
-            plan,
+            options,
             audit: Mutex::default(),
         };
-        node.publish(&node.plan.rules);
-        let serves = |workload: &&str| node.plan.source != Source::Test && node.plan.serves(workload);
+        node.publish(&node.options.rules);
+        let serves = |workload: &&str| node.options.source != EndpointSource::Test && node.options.serves(workload);
         node.wait_serving(&["service-a", "b"].into_iter().filter(serves).collect::<Vec<_>>());
-        until("x may call out", || !serves(&"x") || node.stage("x").is_some_and(|stage| stage != "waiting"));
+        wait_until("x may call out", || !serves(&"x") || node.stage("x").is_some_and(|stage| stage != "waiting"));
         node
     }
 
     /// Kills the supervisor, as the kernel would, and starts another one on what is on disk.
     pub fn restart(&mut self) {
         self.kill();
-        let (child, pid) = spawn(self.dir.path(), &self.net, &self.plan, &self.ca, 0);
+        let (child, pid) = spawn_supervisor(self.dir.path(), &self.net, &self.options, &self.ca, 0);
         (self.child, self.pid) = (Mutex::new(child), pid);
         self.wait_serving(&["service-a", "b"]);
-        until("x may call out", || self.stage("x").is_some_and(|stage| stage != "waiting"));
+        wait_until("x may call out", || self.stage("x").is_some_and(|stage| stage != "waiting"));
     }
 
     /// `NET.n`
@@ -153,62 +153,62 @@ impl Node {
         format!("{}.{n}", self.net)
     }
 
-    pub fn text(&self, text: &str) -> String {
+    pub fn template(&self, text: &str) -> String {
         text.replace("NET", &self.net)
     }
 
-    pub fn guest(&self, pod: &str) -> &Guest {
-        let at = [X, A, B].iter().position(|name| *name == pod).expect("a pod of the plan");
-        &self.guests[at]
+    pub fn guest(&self, pod: &str) -> &FakeGuest {
+        let index = [POD_X, POD_A, POD_B].iter().position(|name| *name == pod).expect("a pod of the plan");
+        &self.guests[index]
     }
 
     /// What guest `pod` opens towards the supervisor: a proxy connection with the right token.
-    pub fn proxy(&self, pod: &str) -> Link {
-        self.guest(pod).dial(1, token(pod), "")
+    pub fn connect_proxy(&self, pod: &str) -> GuestStream {
+        self.guest(pod).dial(1, boot_token(pod), "")
     }
 
-    pub fn svid(&self, workload: &str) -> Issued {
-        issue(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
+    pub fn svid(&self, workload: &str) -> IssuedCertificate {
+        issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
     }
 
     /// mTLS to `service-a`'s port as `who`, from `NET.99`.
-    pub fn call(&self, who: Option<&Issued>, port: u16) -> Result<Tls, TlsError> {
-        Tls::connect(&self.ip(99), &format!("{}:{port}", self.ip(21)), who)
+    pub fn connect_mtls(&self, identity: Option<&IssuedCertificate>, port: u16) -> Result<TlsClient, TlsError> {
+        TlsClient::connect(&self.ip(99), &format!("{}:{port}", self.ip(21)), identity)
     }
 
     /// HTTP/2 to `service-a`'s port as `who`, from `NET.99`.
-    pub fn call_h2(&self, who: &Issued, port: u16) -> h2::H2<Tls> {
-        let tls = self.call_alpn(who, port, &["h2"]).expect("connected");
+    pub fn connect_h2(&self, identity: &IssuedCertificate, port: u16) -> h2::H2Conn<TlsClient> {
+        let tls = self.connect_alpn(identity, port, &["h2"]).expect("connected");
         assert_eq!(tls.alpn().as_deref(), Some("h2"));
-        h2::H2::client(tls)
+        h2::H2Conn::client(tls)
     }
 
     /// mTLS with these protocols on offer.
-    pub fn call_alpn(&self, who: &Issued, port: u16, offered: &[&str]) -> Result<Tls, TlsError> {
-        let mut config = rustls::ClientConfig::clone(&config(Some(who)));
-        config.alpn_protocols = offered.iter().map(|name| name.as_bytes().to_vec()).collect();
+    pub fn connect_alpn(&self, identity: &IssuedCertificate, port: u16, protocols: &[&str]) -> Result<TlsClient, TlsError> {
+        let mut config = rustls::ClientConfig::clone(&client_config(Some(identity)));
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let tcp = dial(&self.ip(99), &format!("{}:{port}", self.ip(21)))?;
-        Tls::over(tcp, Arc::new(config), "service-a.t.nova")
+        TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova")
     }
 
     /// Compiles, signs and puts a bundle in place; returns when it decides.
     pub fn publish(&self, rules: &str) -> u64 {
-        self.publish_until(rules, 3600)
+        self.publish_with_ttl(rules, 3600)
     }
 
-    pub fn publish_until(&self, rules: &str, expires_in: u64) -> u64 {
+    pub fn publish_with_ttl(&self, rules: &str, expires_in: u64) -> u64 {
         let serial = self.next_serial();
-        self.put_bundle(&self.bundle_until(serial, rules, expires_in));
+        self.write_bundle(&self.bundle_with_ttl(serial, rules, expires_in));
         self.wait_active(serial);
         serial
     }
 
     /// The same with other data than the compiler makes of the rules.
-    pub fn publish_changed(&self, rules: &str, change: impl Fn(&mut NodeData)) {
+    pub fn publish_modified(&self, rules: &str, modify: impl Fn(&mut NodeData)) {
         let serial = self.next_serial();
-        let (mut data, how) = (self.compile(rules), self.how(serial, 3600));
-        change(&mut data);
-        self.put_bundle(&publish::bundle_of(&data, &how).expect("a bundle"));
+        let (mut data, options) = (self.compile(rules), self.publish_options(serial, 3600));
+        modify(&mut data);
+        self.write_bundle(&publish::build_bundle(&data, &options).expect("a bundle"));
         self.wait_active(serial);
     }
 
@@ -217,50 +217,50 @@ impl Node {
     }
 
     fn wait_active(&self, serial: u64) {
-        until("the bundle is active", || {
-            self.ask(&json!({"op": "policy"}))
-                .is_some_and(|answer| answer.to_string().contains(&format!("node-1@{serial}\"")))
+        wait_until("the bundle is active", || {
+            self.admin(&json!({"op": "policy"}))
+                .is_some_and(|response| response.to_string().contains(&format!("node-1@{serial}\"")))
         });
     }
 
     pub fn bundle(&self, serial: u64, rules: &str) -> Vec<u8> {
-        self.bundle_until(serial, rules, 3600)
+        self.bundle_with_ttl(serial, rules, 3600)
     }
 
     /// A bundle that is good for so many seconds.
-    pub fn bundle_until(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
-        publish::bundle_of(&self.compile(rules), &self.how(serial, expires_in)).expect("a bundle")
+    pub fn bundle_with_ttl(&self, serial: u64, rules: &str, expires_in: u64) -> Vec<u8> {
+        publish::build_bundle(&self.compile(rules), &self.publish_options(serial, expires_in)).expect("a bundle")
     }
 
     fn compile(&self, rules: &str) -> NodeData {
         let load = |name: &str| match name {
-            "partner-ca.pem" => Ok(self.partner.certificate_pem().into_bytes()),
-            "web-ca.pem" => Ok(self.web.certificate_pem().into_bytes()),
+            "partner-ca.pem" => Ok(self.partner_ca.certificate_pem().into_bytes()),
+            "web-ca.pem" => Ok(self.web_ca.certificate_pem().into_bytes()),
             other => Err(std::io::Error::other(other.to_owned())),
         };
         compile_texts(
-            SourceText { file: "rules.yaml", text: &self.text(rules) },
+            SourceText { file: "rules.yaml", text: &self.template(rules) },
             SourceText { file: "endpoints.yaml", text: &self.endpoints.lock().expect("no panic") },
-            &Options { node: "node-1".to_owned(), lab: true },
+            &CompileOptions { node: "node-1".to_owned(), lab: true },
             &load,
         )
         .unwrap_or_else(|error| panic!("the rules of a test compile: {error}"))
     }
 
-    fn how(&self, serial: u64, expires_in: u64) -> Publish<'_> {
+    fn publish_options(&self, serial: u64, expires_in: u64) -> PublishOptions<'_> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-        Publish { key: &self.key, key_id: "release", serial, now, expires_in }
+        PublishOptions { key: &self.key, key_id: "release", serial, now, expires_in }
     }
 
-    pub fn put_bundle(&self, bytes: &[u8]) {
-        self.put("bundle.tar.gz", bytes);
+    pub fn write_bundle(&self, bytes: &[u8]) {
+        self.write_file("bundle.tar.gz", bytes);
     }
 
     /// Changes the row of an endpoint in endpoints.yaml, as [`rows::edit`] says.
-    pub fn edit_endpoint(&self, workload: &str, change: Value) {
+    pub fn edit_endpoint(&self, workload: &str, patch: Value) {
         let mut text = self.endpoints.lock().expect("no panic");
-        *text = rows::edit_endpoint(&text, workload, change);
-        self.put("endpoints.yaml", text.as_bytes());
+        *text = rows::edit_endpoint(&text, workload, patch);
+        self.write_file("endpoints.yaml", text.as_bytes());
     }
 
     pub fn drain(&self, workload: &str) {
@@ -273,19 +273,19 @@ impl Node {
 
     /// What `ready` warns of.
     pub fn warnings(&self) -> String {
-        self.ask(&json!({"op": "ready"})).map(|ready| ready["warnings"].to_string()).unwrap_or_default()
+        self.admin(&json!({"op": "ready"})).map(|ready| ready["warnings"].to_string()).unwrap_or_default()
     }
 
     /// Puts a file in the node's folder in one step.
-    pub fn put(&self, name: &str, bytes: &[u8]) {
-        let beside = self.dir.path().join(format!("{name}.new"));
-        fs::write(&beside, bytes).expect("written");
-        fs::rename(beside, self.dir.path().join(name)).expect("renamed");
+    pub fn write_file(&self, name: &str, bytes: &[u8]) {
+        let tmp_path = self.dir.path().join(format!("{name}.new"));
+        fs::write(&tmp_path, bytes).expect("written");
+        fs::rename(tmp_path, self.dir.path().join(name)).expect("renamed");
     }
 
     /// One question to the operator's socket.
-    pub fn ask(&self, question: &Value) -> Option<Value> {
-        operators::ask(&self.dir.path().join("admin.sock"), question)
+    pub fn admin(&self, request: &Value) -> Option<Value> {
+        operators::send_request(&self.dir.path().join("admin.sock"), request)
     }
 
     pub fn endpoint(&self, workload: &str) -> Option<Value> {
@@ -298,62 +298,62 @@ impl Node {
 
     pub fn wait_serving(&self, workloads: &[&str]) {
         for workload in workloads {
-            until(&format!("{workload} serves"), || self.stage(workload).as_deref() == Some("serving"));
+            wait_until(&format!("{workload} serves"), || self.stage(workload).as_deref() == Some("serving"));
         }
     }
 
     /// Connections of an endpoint that count against its cap.
-    pub fn open(&self, workload: &str) -> u64 {
-        self.endpoint(workload).and_then(|row| row["connections"].as_u64()).expect("an endpoint")
+    pub fn open_connections(&self, workload: &str) -> u64 {
+        self.endpoint(workload).and_then(|endpoint| endpoint["connections"].as_u64()).expect("an endpoint")
     }
 
     /// All listed connections.
     pub fn connections(&self) -> Vec<Value> {
-        self.ask(&json!({"op": "connections"})).and_then(|all| all.as_array().cloned()).expect("a list")
+        self.admin(&json!({"op": "connections"})).and_then(|list| list.as_array().cloned()).expect("a list")
     }
 
     /// The audit log as of now.
-    pub fn audit(&self) -> Vec<Value> {
-        self.audit_that(|_| true)
+    pub fn audit_records(&self) -> Vec<Value> {
+        self.audit_matching(|_| true)
     }
 
     /// Lines of the audit log that fit.
-    pub fn audit_that(&self, fits: impl Fn(&Value) -> bool) -> Vec<Value> {
+    pub fn audit_matching(&self, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
         // A test whose `fits` panics has failed.
         let mut log = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
-        log.read(&self.dir.path().join("audit.jsonl")).iter().filter(|line| fits(line)).cloned().collect()
+        log.read(&self.dir.path().join("audit.jsonl")).iter().filter(|record| filter(record)).cloned().collect()
     }
 
     /// How many lines of the log have which verdict, reason, detail and end.
-    fn summary(&self) -> BTreeMap<String, usize> {
+    fn audit_summary(&self) -> BTreeMap<String, usize> {
         let mut summary = BTreeMap::new();
-        for line in self.audit() {
+        for record in self.audit_records() {
             let fields = ["direction", "kind", "verdict", "reason", "detail", "close"];
-            let text: Vec<_> = fields.iter().filter_map(|field| line[*field].as_str()).collect();
+            let text: Vec<_> = fields.iter().filter_map(|field| record[*field].as_str()).collect();
             *summary.entry(text.join(" ")).or_default() += 1;
         }
         summary
     }
 
     /// Waits until `count` lines of the log fit, and says which; more than `count` fail the test.
-    pub fn audited(&self, count: usize, fits: impl Fn(&Value) -> bool) -> Vec<Value> {
-        let all = || self.audit_that(&fits);
-        let deadline = Instant::now() + PATIENCE;
-        while all().len() < count && Instant::now() < deadline {
+    pub fn wait_for_records(&self, count: usize, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
+        let matching = || self.audit_matching(&filter);
+        let deadline = Instant::now() + TIMEOUT;
+        while matching().len() < count && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(20));
         }
-        let found = all();
-        assert_eq!(found.len(), count, "lines that fit: {found:#?}\nof {:#?}", self.audit());
+        let found = matching();
+        assert_eq!(found.len(), count, "lines that fit: {found:#?}\nof {:#?}", self.audit_records());
         found
     }
 
     /// The only line that fits.
-    pub fn audited_once(&self, fits: impl Fn(&Value) -> bool) -> Value {
-        self.audited(1, fits).remove(0)
+    pub fn wait_for_record(&self, filter: impl Fn(&Value) -> bool) -> Value {
+        self.wait_for_records(1, filter).remove(0)
     }
 
     /// Counts the supervisor's open file descriptors. Needs root, because the supervisor is not dumpable.
-    pub fn descriptors(&self) -> usize {
+    pub fn fd_count(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid)).expect("needs root and a running supervisor").count()
     }
 
@@ -363,7 +363,7 @@ impl Node {
 
     /// Waits for the end, and says with which code.
     pub fn wait_exit(&self) -> Option<i32> {
-        until("the supervisor ends", || !self.is_running());
+        wait_until("the supervisor ends", || !self.is_running());
         self.child.lock().expect("no panic").wait().expect("a child").code()
     }
 
@@ -383,7 +383,7 @@ impl Drop for Node {
         let _ = child.wait();
         let log = self.log();
         if std::thread::panicking() {
-            eprintln!("--- supervisor's log\n{log}\n--- lines of the audit log\n{:#?}", self.summary());
+            eprintln!("--- supervisor's log\n{log}\n--- lines of the audit log\n{:#?}", self.audit_summary());
         } else {
             assert!(!log.contains("panicked"), "the supervisor panicked:\n{log}");
         }
@@ -391,15 +391,15 @@ impl Drop for Node {
 }
 
 /// Starts the supervisor of a slot in its folder.
-fn spawn(dir: &Path, net: &str, plan: &Plan, ca: &DevCa, slot: u8) -> (Child, u32) {
-    let _alone = SPAWN.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca: &DevCa, slot: u8) -> (Child, u32) {
+    let _guard = SPAWN_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let (read, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).expect("a pipe");
     File::from(write).write_all(ca.to_pem().expect("a CA").as_bytes()).expect("fits");
     let inherited: OwnedFd = nix::unistd::dup(&read).expect("a descriptor");
     let config = dir.join("supervisor.toml");
-    fs::write(&config, config_text(net, plan, inherited.as_raw_fd(), slot)).expect("written");
-    let program = supervisor();
-    let limits: String = [("n", plan.files), ("v", plan.space.map(|bytes| bytes / 1024))]
+    fs::write(&config, render_config(net, options, inherited.as_raw_fd(), slot)).expect("written");
+    let program = supervisor_binary();
+    let limits: String = [("n", options.max_fds), ("v", options.max_address_space.map(|bytes| bytes / 1024))]
         .iter()
         .filter_map(|(flag, limit)| Some(format!("ulimit -{flag} {} && ", (*limit)?)))
         .collect();
@@ -408,11 +408,11 @@ fn spawn(dir: &Path, net: &str, plan: &Plan, ca: &DevCa, slot: u8) -> (Child, u3
     let child = command
         .args(["run", "--config"])
         .arg(config)
-        .env("RUST_LOG", plan.log)
+        .env("RUST_LOG", options.log)
         .env("NO_COLOR", "1")
         .env_remove("SSL_CERT_FILE")
         .env_remove("SSL_CERT_DIR")
-        .envs(plan.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
+        .envs(options.env.iter().map(|(name, value)| (name, value.replace("DIR", &dir.display().to_string()))))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(File::create(dir.join("stderr")).expect("a file"))
@@ -422,49 +422,49 @@ fn spawn(dir: &Path, net: &str, plan: &Plan, ca: &DevCa, slot: u8) -> (Child, u3
     (child, pid)
 }
 
-pub fn issue(ca: &DevCa, id: &str, dns: &str) -> Issued {
+pub fn issue_cert(ca: &DevCa, id: &str, dns: &str) -> IssuedCertificate {
     ca.issue(&SpiffeId::new(id).expect("a SPIFFE ID"), dns, Duration::from_secs(3600)).expect("issued")
 }
 
-pub fn token(pod: &str) -> [u8; 16] {
+pub fn boot_token(pod: &str) -> [u8; 16] {
     let mut token = [0; 16];
     token[15] = match pod {
-        X => 0x11,
-        A => 0x21,
+        POD_X => 0x11,
+        POD_A => 0x21,
         _ => 0x31,
     };
     token
 }
 
 /// Polls until `holds`, and fails the test after [`PATIENCE`].
-pub fn until(what: &str, holds: impl FnMut() -> bool) {
-    until_within(PATIENCE, what, holds);
+pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
+    wait_until_within(TIMEOUT, description, condition);
 }
 
 /// The same for what other programs do in their own time.
-pub fn until_within(patience: Duration, what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + patience;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+pub fn wait_until_within(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        assert!(Instant::now() < deadline, "not in time: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Runs something that may hang and fails the test if it does.
-pub fn in_time<T: Send + 'static>(what: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
-    let (done, wait) = std::sync::mpsc::channel();
-    std::thread::spawn(move || done.send(run()));
-    wait.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("not in time or failed: {what}"))
+pub fn with_timeout<T: Send + 'static>(description: &str, run: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(run()));
+    receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("not in time or failed: {description}"))
 }
 
 /// Descriptors after everything that was open has been noticed as closed.
-pub fn settles(node: &Node, before: usize) {
-    until("descriptors come back", || node.descriptors() <= before + 8);
-    until("nothing is listed", || node.connections().is_empty() && node.open("x") == 0);
+pub fn wait_for_cleanup(node: &Node, baseline: usize) {
+    wait_until("descriptors come back", || node.fd_count() <= baseline + 8);
+    wait_until("nothing is listed", || node.connections().is_empty() && node.open_connections("x") == 0);
 }
 
 /// A thousand connections and who makes them need more descriptors than a shell gives.
-pub fn many_descriptors() {
+pub fn raise_fd_limit() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("up to the hard limit");
@@ -472,16 +472,16 @@ pub fn many_descriptors() {
 
 pub type Shared<T> = Arc<Mutex<T>>;
 
-pub fn is(line: &Value, fields: &[(&str, &str)]) -> bool {
-    fields.iter().all(|(name, value)| line[*name] == *value)
+pub fn has_fields(record: &Value, fields: &[(&str, &str)]) -> bool {
+    fields.iter().all(|(name, value)| record[*name] == *value)
 }
 
 /// The whole input of the decision that a line is about.
-pub fn input_of(line: &Value) -> Value {
-    let input = nova_engine::input::Input::of_line(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+pub fn decision_input(record: &Value) -> Value {
+    let input = nova_engine::input::Input::from_audit_record(record).unwrap_or_else(|error| panic!("{error}: {record}"));
     input.map_or(Value::Null, |input| serde_json::to_value(&input).expect("JSON"))
 }
 
-pub fn socket_of(dir: &tempfile::TempDir, pod: &str) -> PathBuf {
+pub fn guest_socket(dir: &tempfile::TempDir, pod: &str) -> PathBuf {
     dir.path().join("guests").join(pod).join("v.sock")
 }

@@ -12,20 +12,20 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::relay::Relay;
-use crate::{A, rows};
+use crate::relay::TestRelay;
+use crate::{POD_A, rows};
 
 /// Takes the place of the guest of pod A in the node's folder.
-pub fn stand_in(dir: &Path) {
-    let relay = Relay::start(dir, A, &json!({"ingress": target_ports(dir)}));
-    let socket = dir.join("guests").join(A).join("v.sock");
+pub fn replace_guest(dir: &Path) {
+    let relay = TestRelay::start(dir, POD_A, &json!({"ingress": target_ports(dir)}));
+    let socket = dir.join("guests").join(POD_A).join("v.sock");
     std::fs::remove_file(&socket).expect("the emulated guest's");
     let listener = UnixListener::bind(socket).expect("bound");
     std::thread::spawn(move || {
         for outer in listener.incoming().flatten() {
             let inner = relay.inner_socket();
             // An error is the end of that connection, as with any muxer.
-            std::thread::spawn(move || carry(outer, &inner));
+            std::thread::spawn(move || forward(outer, &inner));
         }
     });
 }
@@ -33,13 +33,13 @@ pub fn stand_in(dir: &Path) {
 /// What endpoints.yaml says is what the node's agent tells the relay.
 pub fn target_ports(dir: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(dir.join("endpoints.yaml")).expect("written");
-    let rows = rows::endpoints(&text);
-    let ports = rows.iter().filter_map(|row| row["ports"].as_array()).flatten();
+    let endpoints = rows::endpoints(&text);
+    let ports = endpoints.iter().filter_map(|endpoint| endpoint["ports"].as_array()).flatten();
     let targets: BTreeSet<_> = ports.filter_map(|port| port["target_port"].as_u64()).collect();
     targets.into_iter().map(|port| json!({"tcp": port})).collect()
 }
 
-fn carry(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
+fn forward(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {
         let mut byte = [0];
@@ -50,13 +50,13 @@ fn carry(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
     let mut inner = UnixStream::connect(inner)?;
     outer.write_all(b"OK 15080\n")?;
     let (mut from, mut to) = (outer.try_clone()?, inner.try_clone()?);
-    let up = std::thread::spawn(move || one_way(&mut from, &mut to));
-    one_way(&mut inner, &mut outer);
-    up.join().map_err(|_| io::Error::other("the other way panicked"))
+    let upload = std::thread::spawn(move || copy_and_shutdown(&mut from, &mut to));
+    copy_and_shutdown(&mut inner, &mut outer);
+    upload.join().map_err(|_| io::Error::other("the other way panicked"))
 }
 
 /// Copies to the end, which it passes on.
-fn one_way(from: &mut UnixStream, to: &mut UnixStream) {
+fn copy_and_shutdown(from: &mut UnixStream, to: &mut UnixStream) {
     // Whatever ends it ends the connection.
     let _ = io::copy(from, to);
     let _ = to.shutdown(std::net::Shutdown::Both);

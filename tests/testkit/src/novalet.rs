@@ -23,7 +23,7 @@ use tonic::{Request, Response, Streaming};
 
 /// Far longer than anything takes, also for thousands of endpoints on a machine that has much else to do; a test that waits so long has
 /// failed.
-pub const DEADLINE: Duration = Duration::from_secs(60);
+pub const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One stream, seen from novalet.
 pub struct Session {
@@ -34,23 +34,23 @@ pub struct Session {
 
 impl Session {
     pub async fn next(&mut self) -> Kind {
-        let next = tokio::time::timeout(DEADLINE, self.acks.message()).await.expect("an acknowledgement in time");
+        let next = tokio::time::timeout(SESSION_TIMEOUT, self.acks.message()).await.expect("an acknowledgement in time");
         next.expect("the stream lives").expect("the stream goes on").kind.expect("a kind")
     }
 
     /// Sends the next revision.
     pub async fn send(&mut self, op: Op) {
         self.revision += 1;
-        self.send_as(self.revision, 1, op).await;
+        self.send_with_revision(self.revision, 1, op).await;
     }
 
-    pub async fn send_as(&mut self, revision: u64, epoch: u64, op: Op) {
+    pub async fn send_with_revision(&mut self, revision: u64, epoch: u64, op: Op) {
         self.revision = revision;
         self.update(proto::EndpointUpdate { op: Some(op), revision, epoch, live_slots: 0 }).await;
     }
 
     /// Sends the next revision, with how many instances serve.
-    pub async fn send_among(&mut self, live_slots: u32, op: Op) {
+    pub async fn send_with_live_slots(&mut self, live_slots: u32, op: Op) {
         self.revision += 1;
         self.update(proto::EndpointUpdate { op: Some(op), revision: self.revision, epoch: 1, live_slots }).await;
     }
@@ -61,20 +61,20 @@ impl Session {
 
     /// Waits for a phase of a generation and returns its status.
     pub async fn phase(&mut self, pod: &str, generation: u64, phase: proto::Phase) -> proto::EndpointStatus {
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         loop {
-            let next = tokio::time::timeout(DEADLINE, self.next());
-            let Ok(kind) = next.await else { panic!("no {phase:?} of {pod} {generation}, only {seen:?}") };
+            let next = tokio::time::timeout(SESSION_TIMEOUT, self.next());
+            let Ok(kind) = next.await else { panic!("no {phase:?} of {pod} {generation}, only {received:?}") };
             if let Kind::Status(status) = kind {
                 if status.pod_uid == pod && status.generation == generation && status.phase() == phase {
                     return status;
                 }
-                seen.push((status.pod_uid, status.generation, status.phase, status.reason));
+                received.push((status.pod_uid, status.generation, status.phase, status.reason));
             }
         }
     }
 
-    pub async fn applied(&mut self) -> u64 {
+    pub async fn wait_for_applied(&mut self) -> u64 {
         loop {
             if let Kind::Applied(applied) = self.next().await {
                 return applied.revision;
@@ -83,16 +83,16 @@ impl Session {
     }
 
     /// Whether the supervisor ended the stream.
-    pub async fn ends(mut self) -> bool {
+    pub async fn wait_closed(mut self) -> bool {
         let end = async { while let Ok(Some(_)) = self.acks.message().await {} };
-        tokio::time::timeout(DEADLINE, end).await.is_ok()
+        tokio::time::timeout(SESSION_TIMEOUT, end).await.is_ok()
     }
 }
 
-struct Novalet(mpsc::Sender<Session>);
+struct ControlService(mpsc::Sender<Session>);
 
 #[tonic::async_trait]
-impl SupervisorControl for Novalet {
+impl SupervisorControl for ControlService {
     type SyncEndpointsStream = ReceiverStream<Result<proto::EndpointUpdate, tonic::Status>>;
 
     async fn sync_endpoints(
@@ -107,29 +107,29 @@ impl SupervisorControl for Novalet {
 }
 
 /// A listening novalet; streams that arrive are taken with `session`.
-pub struct FakeNovalet {
+pub struct FakeNodeAgent {
     pub socket: PathBuf,
     sessions: mpsc::Receiver<Session>,
     server: tokio::task::JoinHandle<()>,
     _dir: Option<tempfile::TempDir>,
 }
 
-impl FakeNovalet {
+impl FakeNodeAgent {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut novalet = Self::start_at(dir.path().join("novalet.sock"));
-        novalet._dir = Some(dir);
-        novalet
+        let mut agent = Self::start_at(dir.path().join("novalet.sock"));
+        agent._dir = Some(dir);
+        agent
     }
 
     pub fn start_at(socket: PathBuf) -> Self {
-        let _old = std::fs::remove_file(&socket);
+        let _result = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("the socket is free");
         let (sender, sessions) = mpsc::channel(4);
-        let service = SupervisorControlServer::new(Novalet(sender));
+        let service = SupervisorControlServer::new(ControlService(sender));
         let server = tokio::spawn(async move {
             let incoming = UnixListenerStream::new(listener);
-            let _ended = tonic::transport::Server::builder()
+            let _result = tonic::transport::Server::builder()
                 .initial_stream_window_size(proto::STREAM_WINDOW)
                 .initial_connection_window_size(proto::CONNECTION_WINDOW)
                 .serve_with_incoming(service, incoming)
@@ -139,8 +139,8 @@ impl FakeNovalet {
     }
 
     /// The next stream, and the hello it began with.
-    pub async fn session(&mut self) -> (Session, proto::Hello) {
-        let session = tokio::time::timeout(DEADLINE, self.sessions.recv()).await.expect("a call in time");
+    pub async fn accept(&mut self) -> (Session, proto::Hello) {
+        let session = tokio::time::timeout(SESSION_TIMEOUT, self.sessions.recv()).await.expect("a call in time");
         let mut session = session.expect("the server lives");
         match session.next().await {
             Kind::Hello(hello) => (session, hello),
@@ -153,7 +153,7 @@ impl FakeNovalet {
     }
 }
 
-impl Drop for FakeNovalet {
+impl Drop for FakeNodeAgent {
     fn drop(&mut self) {
         self.server.abort();
     }
@@ -202,48 +202,48 @@ pub fn with_unknown_fields(endpoints: &[proto::Endpoint], revision: u64) -> Vec<
     };
     let endpoint = |endpoint: &proto::Endpoint| field(1, [endpoint.encode_to_vec(), UNKNOWN.to_vec()].concat());
     let snapshot = field(1, endpoints.iter().flat_map(endpoint).collect());
-    let rest = proto::EndpointUpdate { revision, epoch: 1, ..proto::EndpointUpdate::default() }.encode_to_vec();
-    let message = [snapshot, rest, UNKNOWN.to_vec()].concat();
+    let envelope = proto::EndpointUpdate { revision, epoch: 1, ..proto::EndpointUpdate::default() }.encode_to_vec();
+    let message = [snapshot, envelope, UNKNOWN.to_vec()].concat();
     let length = u32::try_from(message.len()).expect("small").to_be_bytes();
     [&[0][..], &length, &message].concat()
 }
 
 /// A novalet that answers each call with the same bytes, and with the end of the stream.
-pub struct Parrot {
+pub struct ReplayAgent {
     calls: Arc<AtomicUsize>,
     server: tokio::task::JoinHandle<()>,
 }
 
-impl Parrot {
-    pub fn start_at(socket: PathBuf, says: Vec<u8>) -> Self {
-        let _old = std::fs::remove_file(&socket);
+impl ReplayAgent {
+    pub fn start_at(socket: PathBuf, body: Vec<u8>) -> Self {
+        let _result = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("the socket is free");
-        let (calls, says) = (Arc::<AtomicUsize>::default(), Bytes::from(says));
-        let counted = Arc::clone(&calls);
+        let (calls, body) = (Arc::<AtomicUsize>::default(), Bytes::from(body));
+        let counter = Arc::clone(&calls);
         let server = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.expect("accepted");
-                let (says, calls) = (says.clone(), Arc::clone(&counted));
-                let answer = hyper::service::service_fn(move |_: hyper::Request<hyper::body::Incoming>| {
+                let (body, calls) = (body.clone(), Arc::clone(&counter));
+                let service = hyper::service::service_fn(move |_: hyper::Request<hyper::body::Incoming>| {
                     calls.fetch_add(1, Ordering::Relaxed);
                     let response = hyper::Response::builder().header("content-type", "application/grpc");
-                    let response = response.body(Full::new(says.clone())).expect("a response");
+                    let response = response.body(Full::new(body.clone())).expect("a response");
                     async move { Ok::<_, Infallible>(response) }
                 });
                 // One after the other: who calls ends the connection with its stream.
-                let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), answer).await;
+                let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
             }
         });
         Self { calls, server }
     }
 
     /// How often it was called.
-    pub fn calls(&self) -> usize {
+    pub fn call_count(&self) -> usize {
         self.calls.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Parrot {
+impl Drop for ReplayAgent {
     fn drop(&mut self) {
         self.server.abort();
     }

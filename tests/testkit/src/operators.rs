@@ -6,13 +6,13 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
 /// The result; none when nobody answers, or with an error.
-pub(crate) fn ask(socket: &Path, question: &Value) -> Option<Value> {
+pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     let mut stream = UnixStream::connect(socket).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
-    writeln!(stream, "{question}").ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    writeln!(stream, "{request}").ok()?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).ok()?;
     Some(serde_json::from_str::<Value>(&line).ok()?["result"].take())
@@ -20,6 +20,6 @@ pub(crate) fn ask(socket: &Path, question: &Value) -> Option<Value> {
 
 /// The row of a workload among the endpoints.
 pub(crate) fn endpoint(socket: &Path, workload: &str) -> Option<Value> {
-    let all = ask(socket, &serde_json::json!({"op": "endpoints"}))?;
-    all.as_array()?.iter().find(|row| row["workload"] == workload).cloned()
+    let endpoints = send_request(socket, &serde_json::json!({"op": "endpoints"}))?;
+    endpoints.as_array()?.iter().find(|entry| entry["workload"] == workload).cloned()
 }

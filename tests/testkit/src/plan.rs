@@ -102,7 +102,7 @@ rules:
 
 /// Who tells the supervisor of its endpoints.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum EndpointSource {
     /// The file, which it follows.
     File,
     /// A node agent that says what the file says, see [`Plan::with_agent`].
@@ -112,13 +112,13 @@ pub enum Source {
 }
 
 /// What a node is made of.
-pub struct Plan {
+pub struct NodeOptions {
     pub rules: String,
     pub endpoints: String,
     /// The workload that the supervisor is for; none: all that are not dedicated.
     pub dedicated: Option<&'static str>,
     /// Who tells the supervisor of its endpoints.
-    pub source: Source,
+    pub source: EndpointSource,
     /// The supervisor's data-plane threads.
     pub workers: usize,
     /// Extra names, beside those of the workloads and `*.test`; one without an address is taken out.
@@ -127,9 +127,9 @@ pub struct Plan {
     pub half_close: bool,
     pub lab: bool,
     /// The supervisor's limit of open files.
-    pub files: Option<u64>,
+    pub max_fds: Option<u64>,
     /// And of its address space, in bytes.
-    pub space: Option<u64>,
+    pub max_address_space: Option<u64>,
     /// Further lines of `[identity]`, or all of them, `source` first.
     pub identity: String,
     /// Further sections of the configuration.
@@ -147,19 +147,19 @@ pub struct Plan {
     pub resolver: &'static str,
 }
 
-impl Default for Plan {
+impl Default for NodeOptions {
     fn default() -> Self {
         Self {
             rules: RULES.to_owned(),
             endpoints: ENDPOINTS.to_owned(),
             dedicated: None,
-            source: Source::File,
+            source: EndpointSource::File,
             workers: 2,
             hosts: Vec::new(),
             half_close: true,
             lab: true,
-            files: None,
-            space: None,
+            max_fds: None,
+            max_address_space: None,
             identity: String::new(),
             sections: String::new(),
             prepare: |_, _| {},
@@ -172,51 +172,51 @@ impl Default for Plan {
     }
 }
 
-impl Plan {
+impl NodeOptions {
     /// The same with a change of one rule, as [`rows::edit`] says.
-    pub fn edit_rule(self, id: &str, change: Value) -> Self {
-        Self { rules: rows::edit_rule(&self.rules, id, change), ..self }
+    pub fn edit_rule(self, id: &str, patch: Value) -> Self {
+        Self { rules: rows::edit_rule(&self.rules, id, patch), ..self }
     }
 
     /// The same with a change of one endpoint.
-    pub fn edit_endpoint(self, workload: &str, change: Value) -> Self {
-        Self { endpoints: rows::edit_endpoint(&self.endpoints, workload, change), ..self }
+    pub fn edit_endpoint(self, workload: &str, patch: Value) -> Self {
+        Self { endpoints: rows::edit_endpoint(&self.endpoints, workload, patch), ..self }
     }
 
     /// Whether the supervisor is to serve this workload.
     pub(crate) fn serves(&self, workload: &str) -> bool {
-        let rows = rows::endpoints(&self.endpoints);
-        let Some(row) = rows.iter().find(|row| row["workload_id"] == workload) else { return false };
-        (row["isolation"] == "dedicated").then_some(workload) == self.dedicated
+        let endpoints = rows::endpoints(&self.endpoints);
+        let Some(entry) = endpoints.iter().find(|entry| entry["workload_id"] == workload) else { return false };
+        (entry["isolation"] == "dedicated").then_some(workload) == self.dedicated
     }
 
     /// The same with one more port of service-a, as a row in YAML.
     pub fn with_port(self, port: &str) -> Self {
-        let port = rows::read(port);
+        let port = rows::parse(port);
         let name = port["name"].as_str().expect("a name");
         self.edit_endpoint("service-a", json!({"ports": {name: port}}))
     }
 }
 
 /// The configuration of the node's supervisor in this slot. The folder of the second one is in that of the first.
-pub(crate) fn config_text(net: &str, plan: &Plan, ca_fd: i32, slot: u8) -> String {
-    let text = text_of_first(net, plan, ca_fd);
+pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: u8) -> String {
+    let text = render_base_config(net, options, ca_fd);
     if slot == 0 {
         return text;
     }
-    let both_read = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
-    let above = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
-    both_read.into_iter().fold(text, above).replacen("[endpoints]", &format!("slot = {slot}\n[endpoints]"), 1)
+    let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
+    let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
+    shared_files.into_iter().fold(text, in_parent_dir).replacen("[endpoints]", &format!("slot = {slot}\n[endpoints]"), 1)
 }
 
-fn text_of_first(net: &str, plan: &Plan, ca_fd: i32) -> String {
+fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
     let mut hosts =
         vec![("service-a.t.nova".to_owned(), format!("{net}.21")), ("b.t.nova".to_owned(), format!("{net}.31"))];
     for name in ["plain.test", "api.test", "up.test", "tcp.test", "dep.test"] {
         hosts.push((name.to_owned(), format!("{net}.80")));
     }
-    for (name, address) in &plan.hosts {
-        hosts.retain(|(known, _)| known != name);
+    for (name, address) in &options.hosts {
+        hosts.retain(|(existing, _)| existing != name);
         if !address.is_empty() {
             hosts.push((name.clone(), address.replace("NET", net)));
         }
@@ -228,20 +228,20 @@ fn text_of_first(net: &str, plan: &Plan, ca_fd: i32) -> String {
             format!("\"{name}\" = [{}]", list.join(", "))
         })
         .collect();
-    let (policy, audit, resolver) = (plan.policy, plan.audit, plan.resolver.replace("NET", net));
-    let is_whole = plan.identity.starts_with("source");
-    let dev = if is_whole { String::new() } else { format!("source = \"dev\"\nca_fd = {ca_fd}\n") };
-    let identity = format!("{dev}{}", plan.identity);
-    let sections = plan.sections.replace("NET", net);
-    let node = plan.dedicated.map(|workload| format!("dedicated = \"{workload}\"\n")).unwrap_or_default();
-    let source = match plan.source {
-        Source::File => "file = \"endpoints.yaml\"".to_owned(),
-        Source::Agent | Source::Test => {
+    let (policy, audit, resolver) = (options.policy, options.audit, options.resolver.replace("NET", net));
+    let is_complete = options.identity.starts_with("source");
+    let dev = if is_complete { String::new() } else { format!("source = \"dev\"\nca_fd = {ca_fd}\n") };
+    let identity = format!("{dev}{}", options.identity);
+    let sections = options.sections.replace("NET", net);
+    let node = options.dedicated.map(|workload| format!("dedicated = \"{workload}\"\n")).unwrap_or_default();
+    let source = match options.source {
+        EndpointSource::File => "file = \"endpoints.yaml\"".to_owned(),
+        EndpointSource::Agent | EndpointSource::Test => {
             format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
         }
     };
-    let workers = plan.workers;
-    let lab = if plan.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
+    let workers = options.workers;
+    let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
     format!(
         "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
          [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n{policy}\n\

@@ -8,19 +8,19 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-pub use crate::places::clients as sources;
+pub use crate::places::clients_dir as sources;
 
 /// Longer than any client takes, even one that is compiled first.
-const LIMIT: Duration = Duration::from_secs(120);
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const REMEDY: &str = "run `cargo xtask test --ci`";
 
 /// Finds a program like [`program`]. Panics if it is missing.
 pub fn installed(name: &str) -> PathBuf {
-    program(name).unwrap_or_else(|| panic!("{name} is not on PATH: {REMEDY}"))
+    find_program(name).unwrap_or_else(|| panic!("{name} is not on PATH: {REMEDY}"))
 }
 
 /// Searches `PATH`, `/usr/sbin` and `/sbin` for a program.
-pub fn program(name: &str) -> Option<PathBuf> {
+pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
     dirs.extend(["/usr/sbin", "/sbin"].map(PathBuf::from));
@@ -33,8 +33,8 @@ pub const PYTHON: &str = "/usr/bin/python3";
 /// Returns [`PYTHON`]. Panics if it cannot import `library`.
 pub fn python_with(library: &str) -> PathBuf {
     let python = Path::new(PYTHON);
-    let has_it = Command::new(python).args(["-c", &format!("import {library}")]).stderr(Stdio::null()).status();
-    assert!(has_it.is_ok_and(|status| status.success()), "{PYTHON} cannot import {library}: {REMEDY}");
+    let result = Command::new(python).args(["-c", &format!("import {library}")]).stderr(Stdio::null()).status();
+    assert!(result.is_ok_and(|status| status.success()), "{PYTHON} cannot import {library}: {REMEDY}");
     python.to_owned()
 }
 
@@ -53,7 +53,7 @@ pub fn java_program(java: &Path, options: &[String], file: &str) -> Command {
 }
 
 /// A server that ends with the thread that starts it, also when that is killed.
-pub(crate) fn server(program: &Path) -> Command {
+pub(crate) fn server_command(program: &Path) -> Command {
     let mut command = Command::new(installed("setpriv"));
     command.args(["--pdeathsig", "KILL"]).arg(program);
     command
@@ -66,42 +66,42 @@ pub fn go_clients() -> PathBuf {
 
 /// How a program ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProcessOutput {
     pub success: bool,
-    pub out: String,
-    pub err: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
-impl Ended {
+impl ProcessOutput {
     /// What it printed, a line of JSON each.
-    pub fn lines(&self) -> Vec<Value> {
+    pub fn json_lines(&self) -> Vec<Value> {
         assert!(self.success, "{self:#?}");
-        let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}\n{self:#?}"));
-        self.out.lines().map(read).collect()
+        let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}\n{self:#?}"));
+        self.stdout.lines().map(parse).collect()
     }
 }
 
 /// Runs a program to its end.
-pub fn run(dir: &Path, command: &mut Command) -> Ended {
-    run_on(Stdio::null(), dir, command)
+pub fn run(dir: &Path, command: &mut Command) -> ProcessOutput {
+    run_with_input(Stdio::null(), dir, command)
 }
 
 /// As [`run`], with an input. Its output goes through files in `dir`, so that no pipe can fill up.
-pub fn run_on(input: Stdio, dir: &Path, command: &mut Command) -> Ended {
+pub fn run_with_input(input: Stdio, dir: &Path, command: &mut Command) -> ProcessOutput {
     // No proxy of the machine stands between client and supervisor.
     for name in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"] {
         command.env_remove(name);
     }
-    run_with(input, dir, command)
+    run_with_env(input, dir, command)
 }
 
 /// As [`run_on`], in whatever environment the command has.
-pub fn run_with(input: Stdio, dir: &Path, command: &mut Command) -> Ended {
-    let (out, err) = (dir.join("client.out"), dir.join("client.err"));
-    command.stdout(File::create(&out).expect("a file")).stderr(File::create(&err).expect("a file"));
+pub fn run_with_env(input: Stdio, dir: &Path, command: &mut Command) -> ProcessOutput {
+    let (stdout_path, stderr_path) = (dir.join("client.out"), dir.join("client.err"));
+    command.stdout(File::create(&stdout_path).expect("a file")).stderr(File::create(&stderr_path).expect("a file"));
     let spawned = command.stdin(input).spawn();
-    let mut child = Running(spawned.unwrap_or_else(|error| panic!("{command:?}: {error}")));
-    let deadline = Instant::now() + LIMIT;
+    let mut child = KillOnDrop(spawned.unwrap_or_else(|error| panic!("{command:?}: {error}")));
+    let deadline = Instant::now() + RUN_TIMEOUT;
     let status = loop {
         if let Some(status) = child.0.try_wait().expect("a child") {
             break status;
@@ -110,13 +110,13 @@ pub fn run_with(input: Stdio, dir: &Path, command: &mut Command) -> Ended {
         std::thread::sleep(Duration::from_millis(10));
     };
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).expect("written")).into_owned();
-    Ended { success: status.success(), out: read(out), err: read(err) }
+    ProcessOutput { success: status.success(), stdout: read(stdout_path), stderr: read(stderr_path) }
 }
 
 /// A process that ends with this value.
-pub struct Running(pub Child);
+pub struct KillOnDrop(pub Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // It may have ended by itself.
         let _ = self.0.kill();
@@ -128,7 +128,7 @@ impl Drop for Running {
 pub struct GrpcApp {
     pub port: u16,
     records: tempfile::NamedTempFile,
-    _process: Running,
+    _process: KillOnDrop,
 }
 
 impl GrpcApp {
@@ -138,7 +138,7 @@ impl GrpcApp {
         let mut command = Command::new(program);
         command.args(["grpc-app", "--address", address, "--records"]).arg(records.path());
         command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut process = Running(command.spawn().expect("the app starts"));
+        let mut process = KillOnDrop(command.spawn().expect("the app starts"));
         let mut line = String::new();
         BufReader::new(process.0.stdout.take().expect("a pipe")).read_line(&mut line).expect("its port");
         let port = line.trim().parse().unwrap_or_else(|_| panic!("the app says {line:?}"));
@@ -148,7 +148,7 @@ impl GrpcApp {
     /// Calls that have ended, as the app saw them.
     pub fn calls(&self) -> Vec<Value> {
         let text = fs::read_to_string(self.records.path()).expect("written");
-        let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-        whole.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+        let complete = text.rfind('\n').map_or("", |end| &text[..end]);
+        complete.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
     }
 }

@@ -6,47 +6,47 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Value, json};
 
 /// What rows are told apart by.
-const NAMES: [&str; 4] = ["id", "workload_id", "name", "host"];
+const NAME_KEYS: [&str; 4] = ["id", "workload_id", "name", "host"];
 
 /// `text` with a merge patch (RFC 7396): objects merge, null removes, all else replaces. Rows of a list go by their
 /// names, as in `{"rules": {"x-to-a": {"http": null}}}`, and `*` is each of them. One that says its name may be new.
-pub fn edit(text: &str, change: Value) -> String {
-    let mut all = read(text);
-    merge(&mut all, &change);
-    write(&all)
+pub fn edit(text: &str, patch: Value) -> String {
+    let mut document = parse(text);
+    merge(&mut document, &patch);
+    serialize(&document)
 }
 
-pub fn edit_rule(rules: &str, id: &str, change: Value) -> String {
-    edit(rules, json!({"rules": {id: change}}))
+pub fn edit_rule(rules: &str, id: &str, patch: Value) -> String {
+    edit(rules, json!({"rules": {id: patch}}))
 }
 
-pub fn edit_endpoint(endpoints: &str, workload: &str, change: Value) -> String {
-    edit(endpoints, json!({"endpoints": {workload: change}}))
+pub fn edit_endpoint(endpoints: &str, workload: &str, patch: Value) -> String {
+    edit(endpoints, json!({"endpoints": {workload: patch}}))
 }
 
 /// The rows of endpoints.yaml.
 pub fn endpoints(text: &str) -> Vec<Value> {
-    read(text)["endpoints"].as_array().expect("a list").clone()
+    parse(text)["endpoints"].as_array().expect("a list").clone()
 }
 
 /// YAML as JSON. What JSON would write in the same way is a number, `true`, `false` or null, and all else is text.
-pub fn read(text: &str) -> Value {
+pub fn parse(text: &str) -> Value {
     let mut events = Parser::new_from_str(text).map(|event| event.unwrap_or_else(|error| panic!("{error}: {text}")).0);
-    value(&mut events).expect("a document")
+    parse_value(&mut events).expect("a document")
 }
 
 /// The next value; none where a list or a map ends.
-fn value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value> {
+fn parse_value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value> {
     Some(match events.next()? {
-        Event::StreamStart | Event::DocumentStart(_) => return value(events),
+        Event::StreamStart | Event::DocumentStart(_) => return parse_value(events),
         Event::Scalar(text, ScalarStyle::Plain, ..) => {
             let json = serde_json::from_str::<Value>(&text).ok().filter(|json| format!("{json}") == text);
             json.unwrap_or_else(|| text.into())
         }
         Event::Scalar(text, ..) => text.into(),
-        Event::SequenceStart(..) => from_fn(|| value(events)).collect(),
+        Event::SequenceStart(..) => from_fn(|| parse_value(events)).collect(),
         Event::MappingStart(..) => from_fn(|| match events.next()? {
-            Event::Scalar(key, ..) => Some((key.into_owned(), value(events)?)),
+            Event::Scalar(key, ..) => Some((key.into_owned(), parse_value(events)?)),
             _ => None,
         })
         .collect(),
@@ -55,44 +55,44 @@ fn value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value> {
 }
 
 /// Each row on a line of its own, in JSON, which is YAML as well. `rules` or `endpoints` are last: more may follow.
-fn write(all: &Value) -> String {
-    let mut all: Vec<_> = all.as_object().expect("a map").iter().collect();
-    all.sort_by_key(|(key, _)| ["rules", "endpoints"].contains(&key.as_str()));
-    let lines = |(key, value): (&String, &Value)| match value.as_array() {
-        Some(rows) => format!("{key}:\n{}", rows.iter().map(|row| format!("  - {row}\n")).collect::<String>()),
+fn serialize(document: &Value) -> String {
+    let mut sections: Vec<_> = document.as_object().expect("a map").iter().collect();
+    sections.sort_by_key(|(key, _)| ["rules", "endpoints"].contains(&key.as_str()));
+    let render = |(key, value): (&String, &Value)| match value.as_array() {
+        Some(entries) => format!("{key}:\n{}", entries.iter().map(|entry| format!("  - {entry}\n")).collect::<String>()),
         None => format!("{key}: {value}\n"),
     };
-    all.into_iter().map(lines).collect()
+    sections.into_iter().map(render).collect()
 }
 
-fn merge(old: &mut Value, change: &Value) {
-    match (old, change) {
-        (Value::Array(rows), Value::Object(changes)) => {
-            changes.iter().for_each(|(name, change)| merge_row(rows, name, change));
+fn merge(old: &mut Value, patch: &Value) {
+    match (old, patch) {
+        (Value::Array(entries), Value::Object(patches)) => {
+            patches.iter().for_each(|(name, patch)| merge_entry(entries, name, patch));
         }
-        (Value::Object(old), Value::Object(changes)) => {
-            for (key, change) in changes {
-                if change.is_null() {
+        (Value::Object(old), Value::Object(patches)) => {
+            for (key, patch) in patches {
+                if patch.is_null() {
                     assert!(old.remove(key).is_some(), "there is no {key} to remove: {old:?}");
                 } else {
-                    merge(old.entry(key).or_insert_with(|| json!({})), change);
+                    merge(old.entry(key).or_insert_with(|| json!({})), patch);
                 }
             }
         }
-        (old, change) => *old = change.clone(),
+        (old, patch) => *old = patch.clone(),
     }
 }
 
-fn merge_row(rows: &mut Vec<Value>, name: &str, change: &Value) {
-    let is_called = |row: &Value| NAMES.iter().any(|key| row[key] == *name);
-    let is_meant = |row: &Value| name == "*" || is_called(row);
-    if change.is_null() && rows.iter().any(is_meant) {
-        rows.retain(|row| !is_meant(row));
-    } else if rows.iter().any(is_meant) {
-        rows.iter_mut().filter(|row| is_meant(row)).for_each(|row| merge(row, change));
+fn merge_entry(entries: &mut Vec<Value>, name: &str, patch: &Value) {
+    let has_name = |entry: &Value| NAME_KEYS.iter().any(|key| entry[key] == *name);
+    let is_selected = |entry: &Value| name == "*" || has_name(entry);
+    if patch.is_null() && entries.iter().any(is_selected) {
+        entries.retain(|entry| !is_selected(entry));
+    } else if entries.iter().any(is_selected) {
+        entries.iter_mut().filter(|entry| is_selected(entry)).for_each(|entry| merge(entry, patch));
     } else {
-        assert!(is_called(change), "no row is called {name}: {rows:?}");
-        rows.push(change.clone());
+        assert!(has_name(patch), "no row is called {name}: {entries:?}");
+        entries.push(patch.clone());
     }
 }
 
@@ -110,17 +110,17 @@ cas: [{name: web}]
 ";
 
     #[test]
-    fn a_change_hits_its_row_alone_and_more_rows_may_follow() {
+    fn patches_only_named_entry() {
         let text = edit(TEXT, json!({"rules": {"a": {"to": {"port": null, "ca": "web"}}, "b": null}}));
-        let wanted = r#"{"id":"a","to":{"ca":"web","cidr":"NET.0/24"},"token":"0011"}"#;
-        assert_eq!(text, format!("cas:\n  - {{\"name\":\"web\"}}\nrules:\n  - {wanted}\n"));
-        let more = edit_rule(&format!("{text}  - id: c\n"), "*", json!({"audit": true}));
-        assert_eq!(read(&more)["rules"][1], json!({"id": "c", "audit": true}));
+        let expected = r#"{"id":"a","to":{"ca":"web","cidr":"NET.0/24"},"token":"0011"}"#;
+        assert_eq!(text, format!("cas:\n  - {{\"name\":\"web\"}}\nrules:\n  - {expected}\n"));
+        let appended = edit_rule(&format!("{text}  - id: c\n"), "*", json!({"audit": true}));
+        assert_eq!(parse(&appended)["rules"][1], json!({"id": "c", "audit": true}));
     }
 
     #[test]
     #[should_panic(expected = "no row is called c")]
-    fn a_row_that_is_not_there_cannot_be_changed() {
+    fn panics_on_missing_entry() {
         edit_rule(TEXT, "c", json!({"audit": true}));
     }
 }

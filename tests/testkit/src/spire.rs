@@ -8,59 +8,59 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, Usage, identify};
+use nova_supervisor::identity::{RootSet, TrustBundles, TrustDomain, CertUsage, identify};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::config_with;
-use crate::places::spire_files;
-use crate::programs::{Running, installed, server};
+use crate::client_config_with_cert;
+use crate::places::spire_config_dir;
+use crate::programs::{KillOnDrop, installed, server_command};
 
 /// Two programs of a hundred megabytes start, make a database and attest.
-const START: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// What the agent's node is called in entries.
-const NODE: &str = "/node";
+const NODE_PATH: &str = "/node";
 /// Who may ask for the SVIDs of others: tests/e2e/spire/agent.conf says so.
-const DELEGATE: &str = "/nova/supervisor";
+const DELEGATE_PATH: &str = "/nova/supervisor";
 
 pub struct Spire {
     pub trust_domain: String,
     dir: TempDir,
     /// Of its own, so that two servers never want the same port.
     address: String,
-    server: Option<Running>,
-    agent: Option<Running>,
+    server: Option<KillOnDrop>,
+    agent: Option<KillOnDrop>,
 }
 
 impl Spire {
     /// A server and an agent that know the supervisor, and nobody else. Panics if SPIRE is not installed.
     pub fn start(trust_domain: &str) -> Self {
-        let mut spire = Self::server(trust_domain);
+        let mut spire = Self::start_server_only(trust_domain);
         fs::write(spire.file("bundle.pem"), spire.bundle()).expect("written");
         spire.start_agent();
         let selector = format!("unix:uid:{}", nix::unistd::geteuid());
-        spire.register("create", "delegate", (DELEGATE, &selector), 3600, &[]);
+        spire.register("create", "delegate", (DELEGATE_PATH, &selector), 3600, &[]);
         spire
     }
 
     /// A server alone: another trust domain.
-    pub fn server(trust_domain: &str) -> Self {
+    pub fn start_server_only(trust_domain: &str) -> Self {
         let address = format!("{}.1", crate::free_net());
         let dir = tempfile::tempdir().expect("a folder");
         let trust_domain = trust_domain.to_owned();
         let mut spire = Self { trust_domain, dir, address, server: None, agent: None };
-        for folder in ["server", "agent", "minted"] {
-            fs::create_dir(spire.file(folder)).expect("made");
+        for dir in ["server", "agent", "minted"] {
+            fs::create_dir(spire.file(dir)).expect("made");
         }
         spire.start_server();
         spire
     }
 
     /// The section `[identity]` of a supervisor.
-    pub fn identity(&self) -> String {
+    pub fn identity_config(&self) -> String {
         let (domain, socket) = (&self.trust_domain, self.file("private/admin.sock"));
         let uid = nix::unistd::geteuid();
         format!(
@@ -71,8 +71,8 @@ impl Spire {
 
     /// Starts the server, also again on what the last one left.
     pub fn start_server(&mut self) {
-        self.server = Some(self.run("spire-server", &[]));
-        self.wait("the server", |spire| spire.try_ask(&["healthcheck"]).is_ok());
+        self.server = Some(self.spawn("spire-server", &[]));
+        self.wait_ready("the server", |spire| spire.try_cli(&["healthcheck"]).is_ok());
     }
 
     /// Kills the server.
@@ -82,10 +82,10 @@ impl Spire {
 
     /// Starts the agent. Only the first one needs a token: the next ones are the same agent.
     pub fn start_agent(&mut self) {
-        let is_known = self.file("agent/agent-data.json").exists();
-        let token = if is_known { Vec::new() } else { vec!["-joinToken".to_owned(), self.token()] };
-        self.agent = Some(self.run("spire-agent", &token));
-        self.wait("the agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
+        let is_attested = self.file("agent/agent-data.json").exists();
+        let token = if is_attested { Vec::new() } else { vec!["-joinToken".to_owned(), self.join_token()] };
+        self.agent = Some(self.spawn("spire-agent", &token));
+        self.wait_ready("the agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
     }
 
     /// Kills the agent.
@@ -98,8 +98,8 @@ impl Spire {
         self.register("create", workload, (&format!("/t/t/w/{workload}"), &format!("nova:pod_uid:{pod}")), ttl, &[]);
     }
 
-    pub fn delete(&self, entry: &str) {
-        self.ask(&["entry", "delete", "-entryID", entry]);
+    pub fn delete_entry(&self, entry: &str) {
+        self.cli(&["entry", "delete", "-entryID", entry]);
     }
 
     /// Makes the CAs of another trust domain known, and lets the entry of a workload name it: an agent asks for no other domains.
@@ -107,51 +107,51 @@ impl Spire {
         let file = self.file("federated.pem");
         fs::write(&file, other.bundle()).expect("written");
         let id = other.id("");
-        self.ask(&["bundle", "set", "-id", &id, "-path", &file.display().to_string()]);
-        let who = (format!("/t/t/w/{workload}"), format!("nova:pod_uid:{pod}"));
-        self.register("update", workload, (&who.0, &who.1), ttl, &["-federatesWith", &id]);
+        self.cli(&["bundle", "set", "-id", &id, "-path", &file.display().to_string()]);
+        let entry = (format!("/t/t/w/{workload}"), format!("nova:pod_uid:{pod}"));
+        self.register("update", workload, (&entry.0, &entry.1), ttl, &["-federatesWith", &id]);
     }
 
     /// Forgets another trust domain, also in entries that name it.
-    pub fn withdraw(&self, other: &Self) {
-        self.ask(&["bundle", "delete", "-id", &other.id(""), "-mode", "dissociate"]);
+    pub fn unfederate(&self, other: &Self) {
+        self.cli(&["bundle", "delete", "-id", &other.id(""), "-mode", "dissociate"]);
     }
 
     /// The CAs of the trust domain, as PEM.
     pub fn bundle(&self) -> String {
-        self.ask(&["bundle", "show"])
+        self.cli(&["bundle", "show"])
     }
 
     /// A caller with an SVID that outlives the test.
-    pub fn caller(&self, path: &str) -> Arc<ClientConfig> {
+    pub fn client_config(&self, path: &str) -> Arc<ClientConfig> {
         let dir = self.file("minted");
-        self.ask(&["x509", "mint", "-spiffeID", &self.id(path), "-ttl", "1h", "-write", &dir.display().to_string()]);
+        self.cli(&["x509", "mint", "-spiffeID", &self.id(path), "-ttl", "1h", "-write", &dir.display().to_string()]);
         let chain = CertificateDer::pem_file_iter(dir.join("svid.pem")).expect("PEM").map(|der| der.expect("PEM"));
-        config_with(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key"))
+        client_config_with_cert(chain.collect(), PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key"))
     }
 
     /// A JWT-SVID of a workload for `audience`.
-    pub fn token_of(&self, path: &str, audience: &str) -> String {
-        self.ask(&["jwt", "mint", "-spiffeID", &self.id(path), "-audience", audience]).trim().to_owned()
+    pub fn mint_jwt(&self, path: &str, audience: &str) -> String {
+        self.cli(&["jwt", "mint", "-spiffeID", &self.id(path), "-audience", audience]).trim().to_owned()
     }
 
     /// What a server's certificate is checked with.
-    pub fn trust(&self) -> TrustBundles {
+    pub fn trust_bundles(&self) -> TrustBundles {
         let roots = RootSet::from_pem("SPIRE's bundle", self.bundle().as_bytes()).expect("CAs");
         TrustBundles::new(TrustDomain::new(&self.trust_domain).expect("a trust domain"), Arc::new(roots))
     }
 
     /// Makes or changes the entry `name`: who has a selector gets SVIDs for a path.
-    fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, more: &[&str]) {
-        let (parent, id, ttl) = (self.id(NODE), self.id(path), ttl.to_string());
+    fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, extra_args: &[&str]) {
+        let (parent, id, ttl) = (self.id(NODE_PATH), self.id(path), ttl.to_string());
         let entry = ["entry", verb, "-entryID", name, "-parentID", &parent, "-spiffeID", &id];
-        self.ask(&[&entry[..], &["-selector", selector, "-x509SVIDTTL", &ttl], more].concat());
+        self.cli(&[&entry[..], &["-selector", selector, "-x509SVIDTTL", &ttl], extra_args].concat());
     }
 
-    fn token(&self) -> String {
-        let answer = self.ask(&["token", "generate", "-spiffeID", &self.id(NODE), "-output", "json"]);
-        let answer: Value = serde_json::from_str(&answer).expect("JSON");
-        answer["value"].as_str().expect("a token").to_owned()
+    fn join_token(&self) -> String {
+        let output = self.cli(&["token", "generate", "-spiffeID", &self.id(NODE_PATH), "-output", "json"]);
+        let output: Value = serde_json::from_str(&output).expect("JSON");
+        output["value"].as_str().expect("a token").to_owned()
     }
 
     fn id(&self, path: &str) -> String {
@@ -163,11 +163,11 @@ impl Spire {
     }
 
     /// One command to the server, and its answer.
-    fn ask(&self, arguments: &[&str]) -> String {
-        self.try_ask(arguments).unwrap_or_else(|error| panic!("spire-server {arguments:?}: {error}"))
+    fn cli(&self, arguments: &[&str]) -> String {
+        self.try_cli(arguments).unwrap_or_else(|error| panic!("spire-server {arguments:?}: {error}"))
     }
 
-    fn try_ask(&self, arguments: &[&str]) -> Result<String, String> {
+    fn try_cli(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(installed("spire-server"));
         let output =
             command.args(arguments).arg("-socketPath").arg(self.file("server.sock")).output().expect("it is there");
@@ -180,32 +180,32 @@ impl Spire {
     }
 
     /// Starts a program on its configuration in tests/e2e/spire.
-    fn run(&self, program: &str, arguments: &[String]) -> Running {
-        let config = spire_files().join(program.replace("spire-", "")).with_extension("conf");
-        let log = OpenOptions::new().create(true).append(true).open(self.log(program)).expect("a file");
-        let mut command = server(&installed(program));
+    fn spawn(&self, program: &str, arguments: &[String]) -> KillOnDrop {
+        let config = spire_config_dir().join(program.replace("spire-", "")).with_extension("conf");
+        let log = OpenOptions::new().create(true).append(true).open(self.log_path(program)).expect("a file");
+        let mut command = server_command(&installed(program));
         command.args(["run", "-expandEnv", "-config"]).arg(config).args(arguments).env("DIR", self.dir.path());
         command.env("ADDRESS", &self.address).env("TRUST_DOMAIN", &self.trust_domain);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor")).stderr(log);
-        Running(command.spawn().expect("setpriv of util-linux starts it"))
+        KillOnDrop(command.spawn().expect("setpriv of util-linux starts it"))
     }
 
-    fn log(&self, program: &str) -> PathBuf {
+    fn log_path(&self, program: &str) -> PathBuf {
         self.file(program).with_extension("log")
     }
 
-    fn wait(&self, what: &str, is_there: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + START;
-        while !is_there(self) {
-            assert!(Instant::now() < deadline, "{what} of SPIRE does not come up:\n{}", self.last_words());
+    fn wait_ready(&self, component: &str, is_ready: impl Fn(&Self) -> bool) {
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        while !is_ready(self) {
+            assert!(Instant::now() < deadline, "{component} of SPIRE does not come up:\n{}", self.log_tails());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     /// The end of both logs.
-    fn last_words(&self) -> String {
+    fn log_tails(&self) -> String {
         let tail = |program| {
-            let text = fs::read_to_string(self.log(program)).unwrap_or_default();
+            let text = fs::read_to_string(self.log_path(program)).unwrap_or_default();
             let lines: Vec<_> = text.lines().collect();
             format!("--- {program}\n{}\n", lines[lines.len().saturating_sub(40)..].join("\n"))
         };
@@ -216,13 +216,13 @@ impl Spire {
 impl Drop for Spire {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.last_words());
+            eprintln!("{}", self.log_tails());
         }
     }
 }
 
 /// The SPIFFE ID of a server that presents `certificate`, if `trust` vouches for it.
-pub fn server_of(trust: &TrustBundles, certificate: &CertificateDer<'_>) -> Result<String, String> {
-    let peer = identify(certificate, &[], trust, Usage::Server, UnixTime::now()).map_err(|error| error.to_string())?;
+pub fn verify_server(trust: &TrustBundles, certificate: &CertificateDer<'_>) -> Result<String, String> {
+    let peer = identify(certificate, &[], trust, CertUsage::Server, UnixTime::now()).map_err(|error| error.to_string())?;
     Ok(peer.label())
 }

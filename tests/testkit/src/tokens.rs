@@ -21,14 +21,14 @@ pub fn now() -> u64 {
 }
 
 /// A key of the issuer.
-pub struct Key {
+pub struct IssuerKey {
     id: String,
     signing: EncodingKey,
     public: Vec<u8>,
     algorithm: Algorithm,
 }
 
-impl Key {
+impl IssuerKey {
     pub fn ec(id: &str) -> Self {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let signing = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).expect("PKCS#8");
@@ -48,14 +48,14 @@ impl Key {
 
     /// As a JSON Web Key.
     pub fn jwk(&self) -> Value {
-        let text = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
+        let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         if self.algorithm == Algorithm::ES256 {
             let (x, y) = self.public[1..].split_at(32);
-            return json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": text(x), "y": text(y)});
+            return json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)});
         }
         // PKCS#1: a sequence of modulus and exponent, here with the lengths of a 2048 bit key.
         let modulus = &self.public[9..9 + 256];
-        json!({"kty": "RSA", "kid": self.id, "n": text(modulus), "e": "AQAB"})
+        json!({"kty": "RSA", "kid": self.id, "n": encode(modulus), "e": "AQAB"})
     }
 
     pub fn public(&self) -> &[u8] {
@@ -71,12 +71,12 @@ impl Key {
     }
 }
 
-pub fn sign(header: &Header, claims: &Value, key: &Key) -> String {
+pub fn sign(header: &Header, claims: &Value, key: &IssuerKey) -> String {
     jsonwebtoken::encode(header, claims, &key.signing).expect("signed")
 }
 
 /// Any three parts.
 pub fn compact(header: &Value, claims: &Value, signature: &[u8]) -> String {
-    let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
-    format!("{}.{}.{}", part(header), part(claims), URL_SAFE_NO_PAD.encode(signature))
+    let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
+    format!("{}.{}.{}", encode(header), encode(claims), URL_SAFE_NO_PAD.encode(signature))
 }

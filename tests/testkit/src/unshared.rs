@@ -6,42 +6,42 @@ use std::process::{Command, Output};
 use crate::programs::installed;
 
 /// Set in the copy of the test that runs inside, to the test's name.
-pub const INSIDE: &str = "NOVA_TEST_INSIDE";
+pub const CHILD_ENV: &str = "NOVA_TEST_INSIDE";
 
 /// Runs the rest of the test, which names itself, in fresh user and network namespaces; `false` in the copy that only started it.
-pub fn inside<T: Fn()>(test: &T) -> bool {
-    inside_with(test, "true")
+pub fn enter_netns<T: Fn()>(test: &T) -> bool {
+    enter_netns_with(test, "true")
 }
 
 /// As [`inside`], where a shell first does `prepare`.
-pub fn inside_with<T: Fn()>(test: &T, prepare: &str) -> bool {
-    again(test, prepare, "-Urn")
+pub fn enter_netns_with<T: Fn()>(test: &T, prepare: &str) -> bool {
+    reexec(test, prepare, "-Urn")
 }
 
 /// As [`inside`], with mounts of its own instead of a network.
-pub fn inside_with_mounts<T: Fn()>(test: &T) -> bool {
-    again(test, "true", "-Urm")
+pub fn enter_mountns<T: Fn()>(test: &T) -> bool {
+    reexec(test, "true", "-Urm")
 }
 
 /// Like [`inside`], but creates only a user namespace.
-pub fn inside_user_namespace<T: Fn()>(test: &T) -> bool {
-    again(test, "true", "-Ur")
+pub fn enter_userns<T: Fn()>(test: &T) -> bool {
+    reexec(test, "true", "-Ur")
 }
 
 /// Re-executes `test` under `unshare`. Panics unless the child runs exactly that test and passes.
-fn again<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
+fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     // As the test's binary calls it: the first part is that of the crate.
     let test = type_name_of_val(test).split_once("::").map_or("", |(_, name)| name);
-    if std::env::var(INSIDE).as_deref() == Ok(test) {
+    if std::env::var(CHILD_ENV).as_deref() == Ok(test) {
         return true;
     }
-    let prepared = format!("{prepare} && exec unshare {namespaces} -- \"$@\"");
-    let myself = std::env::current_exe().expect("the test binary");
+    let script = format!("{prepare} && exec unshare {namespaces} -- \"$@\"");
+    let test_binary = std::env::current_exe().expect("the test binary");
     let output = Command::new("sh")
-        .args(["-c", &prepared, "sh"])
-        .arg(myself)
+        .args(["-c", &script, "sh"])
+        .arg(test_binary)
         .args(["--exact", test, "--include-ignored", "--nocapture", "--test-threads=1"])
-        .env(INSIDE, test)
+        .env(CHILD_ENV, test)
         .output()
         .expect("sh runs");
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -50,12 +50,12 @@ fn again<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
 }
 
 /// The same, with the loopback interface up.
-pub fn inside_with_loopback<T: Fn()>(test: &T) -> bool {
-    let is_inside = inside(test);
-    if is_inside {
+pub fn enter_netns_with_loopback<T: Fn()>(test: &T) -> bool {
+    let is_child = enter_netns(test);
+    if is_child {
         ip("link set lo up");
     }
-    is_inside
+    is_child
 }
 
 /// Runs `ip` in the namespace.

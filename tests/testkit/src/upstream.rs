@@ -5,11 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_supervisor::identity::Issued;
+use nova_supervisor::identity::IssuedCertificate;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::{PATIENCE, Shared, read_request};
+use crate::{TIMEOUT, Shared, read_request};
 
 pub struct Upstream {
     /// Where it listens.
@@ -26,15 +26,15 @@ impl Upstream {
         let address = listener.local_addr().expect("bound").to_string();
         let accepted = Arc::<AtomicUsize>::default();
         let peers: Shared<Vec<String>> = Arc::default();
-        let (count, seen, serve) = (Arc::clone(&accepted), Arc::clone(&peers), Arc::new(serve));
+        let (count, peer_log, serve) = (Arc::clone(&accepted), Arc::clone(&peers), Arc::new(serve));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 if let Ok(peer) = stream.peer_addr() {
-                    seen.lock().expect("no panic").push(peer.ip().to_string());
+                    peer_log.lock().expect("no panic").push(peer.ip().to_string());
                 }
                 // Only now: who has waited for the count looks at the peers.
                 count.fetch_add(1, Ordering::SeqCst);
-                let _ = stream.set_read_timeout(Some(PATIENCE * 3));
+                let _ = stream.set_read_timeout(Some(TIMEOUT * 3));
                 let serve = Arc::clone(&serve);
                 std::thread::spawn(move || serve(stream));
             }
@@ -45,19 +45,19 @@ impl Upstream {
     /// An HTTP server that answers with 200 and the request's first line.
     pub fn http(address: &str) -> Self {
         let requests: Shared<Vec<String>> = Arc::default();
-        let seen = Arc::clone(&requests);
-        let upstream = Self::start(address, move |mut stream| answer_all(&mut stream, &seen));
+        let request_log = Arc::clone(&requests);
+        let upstream = Self::start(address, move |mut stream| serve_requests(&mut stream, &request_log));
         Self { requests, ..upstream }
     }
 
     /// The same over TLS.
-    pub fn https(address: &str, who: &Issued) -> Self {
+    pub fn https(address: &str, certificate: &IssuedCertificate) -> Self {
         let requests: Shared<Vec<String>> = Arc::default();
-        let seen = Arc::clone(&requests);
-        let config = server_config(who);
+        let request_log = Arc::clone(&requests);
+        let config = server_config(certificate);
         let upstream = Self::start(address, move |stream| {
             let Ok(server) = ServerConnection::new(Arc::clone(&config)) else { return };
-            answer_all(&mut StreamOwned::new(server, stream), &seen);
+            serve_requests(&mut StreamOwned::new(server, stream), &request_log);
         });
         Self { requests, ..upstream }
     }
@@ -66,29 +66,29 @@ impl Upstream {
         self.accepted.load(Ordering::SeqCst)
     }
 
-    pub fn seen(&self) -> Vec<String> {
+    pub fn received(&self) -> Vec<String> {
         self.requests.lock().expect("no panic").clone()
     }
 }
 
-pub fn server_config(who: &Issued) -> Arc<ServerConfig> {
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(who.key_der().to_vec()));
+pub fn server_config(certificate: &IssuedCertificate) -> Arc<ServerConfig> {
+    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certificate.key_der().to_vec()));
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()
-        .with_single_cert(who.chain.clone(), key)
+        .with_single_cert(certificate.chain.clone(), key)
         .expect("a usable key");
     Arc::new(config)
 }
 
-fn answer_all(stream: &mut (impl std::io::Read + Write), seen: &Mutex<Vec<String>>) {
+fn serve_requests(stream: &mut (impl std::io::Read + Write), request_log: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(stream) {
         // Whoever says a credential back is cut off.
         let line = request.lines().next().and_then(|line| line.split("key=").next()).unwrap_or_default().to_owned();
-        seen.lock().expect("no panic").push(request);
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{line}", line.len());
-        if stream.write_all(answer.as_bytes()).and_then(|()| stream.flush()).is_err() {
+        request_log.lock().expect("no panic").push(request);
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{line}", line.len());
+        if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;
         }
     }

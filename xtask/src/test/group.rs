@@ -4,9 +4,9 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use self::Host::{InitialNetwork, Linux, Root, UserNamespaces};
+use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
-use crate::tools::Need::{self, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
+use crate::tools::ToolSet::{self, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
 
 /// How much of the suite runs. Each tier includes the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,13 +22,13 @@ pub(super) struct Group {
     pub(super) name: &'static str,
     /// The lowest tier that runs it.
     pub(super) tier: Tier,
-    pub(super) host: &'static [Host],
-    pub(super) tools: &'static [Need],
+    pub(super) host: &'static [HostRequirement],
+    pub(super) tools: &'static [ToolSet],
 }
 
 /// A prerequisite that cannot be installed.
 #[derive(PartialEq)]
-pub(super) enum Host {
+pub(super) enum HostRequirement {
     Root,
     UserNamespaces,
     /// Not in a container with a network namespace of its own.
@@ -65,7 +65,7 @@ impl Group {
     }
 }
 
-impl Host {
+impl HostRequirement {
     /// Fails with the reason if this machine does not qualify.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         match *self {

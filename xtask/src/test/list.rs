@@ -32,12 +32,12 @@ pub(super) fn build(cargo_args: &[&str]) -> anyhow::Result<Vec<Test>> {
         };
         let package = message["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
         let default = if message["target"]["kind"][0] == "test" { "integration" } else { "unit" };
-        tests.extend(tests_of(Path::new(binary), package.context("artifact without a manifest")?, default)?);
+        tests.extend(list_tests(Path::new(binary), package.context("artifact without a manifest")?, default)?);
     }
     Ok(tests)
 }
 
-fn tests_of(binary: &Path, package: &Path, default_group: &str) -> anyhow::Result<Vec<Test>> {
+fn list_tests(binary: &Path, package: &Path, default_group: &str) -> anyhow::Result<Vec<Test>> {
     let list = |args: &[&str]| -> anyhow::Result<Vec<String>> {
         let text = report::quiet(Command::new(binary).args(["--list", "--format", "terse"]).args(args))?;
         Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())

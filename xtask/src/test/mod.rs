@@ -11,13 +11,13 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, ensure};
 
-use self::group::{GROUPS, Group, Host, Tier};
+use self::group::{GROUPS, Group, HostRequirement, Tier};
 use self::list::Test;
 use self::runner::Runner;
 use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
-use crate::tools::Need;
+use crate::tools::ToolSet;
 use crate::{fuzz, lint, places, previous, report, setup};
 
 /// Duration of each fuzz target in `--all`.
@@ -119,9 +119,9 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
     let tier = args.tier();
     let count = |group| all.iter().filter(|test| test.group == group && args.matches(test)).count();
     let groups = || GROUPS.iter().filter(|group| count(*group) > 0);
-    let check_host = |group: &Group| group.host.iter().try_for_each(Host::check);
+    let check_host = |group: &Group| group.host.iter().try_for_each(HostRequirement::check);
     let possible = groups().filter(|group| group.tier <= tier && check_host(group).is_ok());
-    let needs: Vec<Need> = possible.flat_map(|group| group.tools).copied().collect();
+    let needs: Vec<ToolSet> = possible.flat_map(|group| group.tools).copied().collect();
     match setup::install(&needs) {
         Err(error) if tier >= Tier::Ci => summary.fail("tool installation", &error),
         Err(error) => eprintln!("{error:#}"),
@@ -184,20 +184,20 @@ mod tests {
     use super::*;
     use crate::tools::{TOOLS, Tool};
 
-    fn is_needed(needs: &[Need], tier: Tier) -> bool {
+    fn is_needed(needs: &[ToolSet], tier: Tier) -> bool {
         GROUPS.iter().any(|group| group.tier <= tier && needs.iter().any(|need| group.tools.contains(need)))
     }
 
     #[test]
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
-            assert!(is_needed(needs, Tier::Ci) || **needs == [Need::Bench], "no group needs {}", tool.name());
+            assert!(is_needed(needs, Tier::Ci) || **needs == [ToolSet::Bench], "no group needs {}", tool.name());
         }
     }
 
     #[test]
     fn default_tier_needs_no_root_go_or_conda() {
-        assert!(GROUPS.iter().all(|group| group.tier > Tier::Default || !group.host.contains(&Host::Root)));
+        assert!(GROUPS.iter().all(|group| group.tier > Tier::Default || !group.host.contains(&HostRequirement::Root)));
         for (needs, tool) in TOOLS {
             assert!(!is_needed(needs, Tier::Default) || matches!(tool, Tool::Package(..)), "{}", tool.name());
         }

@@ -85,7 +85,7 @@ impl Runner<'_> {
     /// Runs the doctests, which have no binaries and which nextest does not support.
     pub(super) fn doctests(&self, summary: &mut Summary) -> anyhow::Result<()> {
         let output = report::quiet(places::cargo().args(["test", "--doc"]).args(self.cargo_args))?;
-        let passed = output.lines().filter_map(passed_in).sum();
+        let passed = output.lines().filter_map(parse_passed_count).sum();
         summary.record(passed, passed, true);
         Ok(())
     }
@@ -94,27 +94,27 @@ impl Runner<'_> {
         let Some(Test { binary, package, .. }) = tests.first() else { return Ok(()) };
         // libtest-mimic accepts one filter but any number of skips.
         let others =
-            self.all.iter().filter(|test| test.binary == *binary && tests.iter().all(|it| it.name != test.name));
+            self.all.iter().filter(|test| test.binary == *binary && tests.iter().all(|selected| selected.name != test.name));
         let mut command = Command::new(binary);
         command.args(["--include-ignored", "--exact", "--test-threads", threads]);
         command.args(others.flat_map(|test| ["--skip", &test.name]));
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
         eprintln!("     Running {}", binary.strip_prefix(places::root()).unwrap_or(binary).display());
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        let (mut last, mut failures) = (String::new(), Vec::new());
+        let (mut last_line, mut failures) = (String::new(), Vec::new());
         for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned();
             eprintln!("{line}");
             let failed = line.strip_prefix("test ").and_then(|line| line.strip_suffix(" ... FAILED"));
             failures.extend(failed.map(|name| name.trim_end().to_owned()));
             if !line.is_empty() {
-                last = line;
+                last_line = line;
             }
         }
         let status = child.wait()?;
         let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
         summary.failures.extend(failures);
-        summary.record(tests.len(), passed_in(&last).unwrap_or(0), status.success());
+        summary.record(tests.len(), parse_passed_count(&last_line).unwrap_or(0), status.success());
         Ok(())
     }
 }
@@ -140,7 +140,7 @@ fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
 }
 
 /// Parses libtest's closing line.
-fn passed_in(line: &str) -> Option<usize> {
+fn parse_passed_count(line: &str) -> Option<usize> {
     line.strip_prefix("test result: ")?.split_once(" passed;")?.0.rsplit(' ').next()?.parse().ok()
 }
 
@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn reads_libtest_result() {
-        assert_eq!(passed_in("test result: FAILED. 2 passed; 3 failed; 1 ignored; 0 measured"), Some(2));
-        assert_eq!(passed_in("test a ... ok"), None);
+        assert_eq!(parse_passed_count("test result: FAILED. 2 passed; 3 failed; 1 ignored; 0 measured"), Some(2));
+        assert_eq!(parse_passed_count("test a ... ok"), None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde::Serialize;
 
 /// Number of slowest tests that are reported.
-const SLOWEST: usize = 20;
+const MAX_SLOWEST: usize = 20;
 
 #[derive(Default, Serialize)]
 pub(super) struct Summary {
@@ -73,7 +73,7 @@ impl Summary {
     pub(super) fn time_test(&mut self, name: &str, seconds: f64) {
         let rank = self.slowest.partition_point(|other| other.seconds >= seconds);
         self.slowest.insert(rank, Timing { name: name.to_owned(), seconds });
-        self.slowest.truncate(SLOWEST);
+        self.slowest.truncate(MAX_SLOWEST);
     }
 }
 

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::find;
-use super::question::{Answer, Round};
-use crate::metrics::Sheet;
+use super::question::{InstanceResponse, QueryResults};
+use crate::metrics::MetricsSnapshot;
 use crate::terminal::{self, CliError, cell};
 
 /// How to ask the running daemon: options of a command.
 #[derive(Debug, clap::Args)]
 // By default the group is called as the type, and a command `ask` would have a group of that name as well.
 #[group(id = "operator_socket")]
-pub struct Ask {
+pub struct AdminClient {
     /// The [admin] socket of its configuration, once for each instance; `/**/` stands for one folder or none
     #[arg(long, value_name = "PATH", default_value = "/run/nova/**/admin.sock")]
     pub socket: Vec<PathBuf>,
@@ -25,14 +25,14 @@ pub struct Ask {
 }
 
 /// Makes text for people out of an answer.
-pub type Render = fn(&Value) -> Result<String, serde_json::Error>;
+pub type RenderFn = fn(&Value) -> Result<String, serde_json::Error>;
 
-impl Ask {
+impl AdminClient {
     /// Asks all instances, and prints their answers. Exit code 0 says that all have answered.
     ///
     /// # Errors
     /// When no instance has an answer, or nobody reads it.
-    pub fn show(&self, request: &impl Serialize, render: Render) -> Result<ExitCode, CliError> {
+    pub fn show(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
         self.check(request, render, |_| true)
     }
 
@@ -43,25 +43,25 @@ impl Ask {
     pub fn check(
         &self,
         request: &impl Serialize,
-        render: Render,
-        holds: fn(&Value) -> bool,
+        render: RenderFn,
+        predicate: fn(&Value) -> bool,
     ) -> Result<ExitCode, CliError> {
-        let round = self.ask(request)?;
-        let all_hold = round.answers.iter().all(|answer| holds(&answer.value));
-        let code = self.print(round, render)?;
-        Ok(if all_hold { code } else { ExitCode::FAILURE })
+        let results = self.query(request)?;
+        let all_match = results.responses.iter().all(|response| predicate(&response.value));
+        let code = self.print(results, render)?;
+        Ok(if all_match { code } else { ExitCode::FAILURE })
     }
 
     /// Asks for something that one of the instances has: the others may well not know it.
     ///
     /// # Errors
     /// When no instance has it, or nobody reads it.
-    pub fn find(&self, request: &impl Serialize, render: Render) -> Result<ExitCode, CliError> {
-        let mut round = self.ask(request)?;
-        if !round.answers.is_empty() {
-            round.errors.clear();
+    pub fn find(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
+        let mut results = self.query(request)?;
+        if !results.responses.is_empty() {
+            results.errors.clear();
         }
-        self.print(round, render)
+        self.print(results, render)
     }
 
     /// Asks for metrics, and prints those of all instances as one text: each number says whose it is in the label `supervisor`. That one
@@ -70,47 +70,47 @@ impl Ask {
     /// # Errors
     /// When no instance has an answer, or nobody reads it.
     pub fn metrics(&self, request: &impl Serialize) -> Result<ExitCode, CliError> {
-        let mut silent = find::sockets(&self.socket);
-        let mut round = Round::ask(&silent, request)?;
+        let mut unresponsive = find::sockets(&self.socket);
+        let mut results = QueryResults::collect(&unresponsive, request)?;
         if self.json {
-            return self.print(round, |answer| Ok(answer.to_string()));
+            return self.print(results, |response| Ok(response.to_string()));
         }
-        let (mut all, mut has_any) = (Sheet::default(), false);
-        for answer in std::mem::take(&mut round.answers) {
-            match Sheet::deserialize(&answer.value) {
-                Ok(sheet) => {
+        let (mut merged, mut has_any) = (MetricsSnapshot::default(), false);
+        for response in std::mem::take(&mut results.responses) {
+            match MetricsSnapshot::deserialize(&response.value) {
+                Ok(snapshot) => {
                     has_any = true;
-                    silent.retain(|socket| *socket != answer.socket);
-                    all.join(sheet, answer.instance.as_deref().map(|name| ("supervisor", name)));
+                    unresponsive.retain(|socket| *socket != response.socket);
+                    merged.merge(snapshot, response.instance.as_deref().map(|name| ("supervisor", name)));
                 }
-                Err(error) => round.errors.push(other_release(&answer, &error)),
+                Err(error) => results.errors.push(version_mismatch(&response, &error)),
             }
         }
-        for socket in &silent {
-            all.gauge("nova_instance_silent", "Instances without an answer.", &[("supervisor", &socket.display())], 1);
+        for socket in &unresponsive {
+            merged.gauge("nova_instance_silent", "Instances without an answer.", &[("supervisor", &socket.display())], 1);
         }
-        finish(has_any.then(|| all.to_string()), round.errors).map(|_| ExitCode::SUCCESS)
+        finish(has_any.then(|| merged.to_string()), results.errors).map(|_| ExitCode::SUCCESS)
     }
 
-    fn ask(&self, request: &impl Serialize) -> Result<Round, CliError> {
-        Round::ask(&find::sockets(&self.socket), request)
+    fn query(&self, request: &impl Serialize) -> Result<QueryResults, CliError> {
+        QueryResults::collect(&find::sockets(&self.socket), request)
     }
 
-    fn print(&self, round: Round, render: Render) -> Result<ExitCode, CliError> {
-        let Round { answers, mut errors } = round;
+    fn print(&self, results: QueryResults, render: RenderFn) -> Result<ExitCode, CliError> {
+        let QueryResults { responses, mut errors } = results;
         let mut texts = Vec::new();
-        for answer in &answers {
-            match self.text(answer, render) {
+        for response in &responses {
+            match self.format_response(response, render) {
                 Ok(text) => texts.push(text),
-                Err(error) => errors.push(other_release(answer, &error)),
+                Err(error) => errors.push(version_mismatch(response, &error)),
             }
         }
-        let between = if self.json { "" } else { "\n" };
-        finish((!texts.is_empty()).then(|| texts.join(between)), errors)
+        let separator = if self.json { "" } else { "\n" };
+        finish((!texts.is_empty()).then(|| texts.join(separator)), errors)
     }
 
-    fn text(&self, answer: &Answer, render: Render) -> Result<String, serde_json::Error> {
-        let Answer { instance, value, .. } = answer;
+    fn format_response(&self, response: &InstanceResponse, render: RenderFn) -> Result<String, serde_json::Error> {
+        let InstanceResponse { instance, value, .. } = response;
         Ok(match (instance, self.json) {
             (None, true) => format!("{value}\n"),
             (None, false) => render(value)?,
@@ -120,14 +120,14 @@ impl Ask {
     }
 }
 
-fn other_release(answer: &Answer, error: &serde_json::Error) -> CliError {
-    let problem = "answered in a form this release does not know";
-    CliError::Failure(format!("{} {problem}: {error} (remedy: use --json)", answer.socket.display()))
+fn version_mismatch(response: &InstanceResponse, error: &serde_json::Error) -> CliError {
+    let message = "answered in a form this release does not know";
+    CliError::Failure(format!("{} {message}: {error} (remedy: use --json)", response.socket.display()))
 }
 
 /// Prints what there is, and after it what is missing. With nothing to print, the errors are all there is to say.
 fn finish(text: Option<String>, errors: Vec<CliError>) -> Result<ExitCode, CliError> {
-    let Some(text) = text else { return Err(all_of(&errors)) };
+    let Some(text) = text else { return Err(combine_errors(&errors)) };
     terminal::print(&text)?;
     for error in &errors {
         eprintln!("{error}");
@@ -135,7 +135,7 @@ fn finish(text: Option<String>, errors: Vec<CliError>) -> Result<ExitCode, CliEr
     Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn all_of(errors: &[CliError]) -> CliError {
+fn combine_errors(errors: &[CliError]) -> CliError {
     let text = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n");
     let is_input = errors.iter().all(|error| matches!(error, CliError::BadInput(_)));
     if is_input { CliError::BadInput(text) } else { CliError::Failure(text) }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// In a path it stands for no folder, or for any one. Never for two: below a folder of folders there may be those of guests, who
 /// could put sockets of their own there.
-const ANY_FOLDER: &str = "/**/";
+const ANY_DIR: &str = "/**/";
 
 /// The sockets that these paths lead to, each once. A path that leads to none stays, so that the command names it.
 pub(super) fn sockets(paths: &[PathBuf]) -> Vec<PathBuf> {
@@ -20,15 +20,15 @@ pub(super) fn sockets(paths: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 fn expand(path: &Path) -> Vec<PathBuf> {
-    let parts = path.to_str().and_then(|text| text.split_once(ANY_FOLDER));
-    let Some((folder, rest)) = parts else { return vec![path.to_owned()] };
-    let folder = PathBuf::from(format!("{folder}/"));
-    let here = folder.join(rest);
-    let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
+    let parts = path.to_str().and_then(|text| text.split_once(ANY_DIR));
+    let Some((dir, rest)) = parts else { return vec![path.to_owned()] };
+    let dir = PathBuf::from(format!("{dir}/"));
+    let direct = dir.join(rest);
+    let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
     let mut found: Vec<_> = entries.map(|entry| entry.path().join(rest)).filter(|path| is_socket(path)).collect();
     found.sort();
-    if found.is_empty() || is_socket(&here) {
-        found.insert(0, here);
+    if found.is_empty() || is_socket(&direct) {
+        found.insert(0, direct);
     }
     found
 }
@@ -44,18 +44,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_path_leads_to_the_sockets_of_all_instances_and_not_to_those_of_guests() {
+    fn expands_wildcard_one_level_only() {
         let dir = tempfile::tempdir().expect("a folder");
-        let at = |path: &str| dir.path().join(path);
-        let all = [at("**/admin.sock")];
-        assert_eq!(sockets(&all), [at("admin.sock")], "which the command says it cannot reach");
-        for folder in ["b", "a", "guests/pod-x"] {
-            fs::create_dir_all(at(folder)).expect("a folder");
-            UnixListener::bind(at(folder).join("admin.sock")).expect("bound");
+        let path_of = |path: &str| dir.path().join(path);
+        let pattern = [path_of("**/admin.sock")];
+        assert_eq!(sockets(&pattern), [path_of("admin.sock")], "which the command says it cannot reach");
+        for dir in ["b", "a", "guests/pod-x"] {
+            fs::create_dir_all(path_of(dir)).expect("a folder");
+            UnixListener::bind(path_of(dir).join("admin.sock")).expect("bound");
         }
-        assert_eq!(sockets(&all), [at("a/admin.sock"), at("b/admin.sock")]);
-        UnixListener::bind(at("admin.sock")).expect("bound");
-        assert_eq!(sockets(&all), [at("admin.sock"), at("a/admin.sock"), at("b/admin.sock")]);
-        assert_eq!(sockets(&[at("b/admin.sock"), at("b/admin.sock"), at("none")]), [at("b/admin.sock"), at("none")]);
+        assert_eq!(sockets(&pattern), [path_of("a/admin.sock"), path_of("b/admin.sock")]);
+        UnixListener::bind(path_of("admin.sock")).expect("bound");
+        assert_eq!(sockets(&pattern), [path_of("admin.sock"), path_of("a/admin.sock"), path_of("b/admin.sock")]);
+        assert_eq!(sockets(&[path_of("b/admin.sock"), path_of("b/admin.sock"), path_of("none")]), [path_of("b/admin.sock"), path_of("none")]);
     }
 }

@@ -11,7 +11,7 @@ mod question;
 mod server;
 mod socket;
 
-pub use client::{Ask, Render};
-pub use protocol::{Code, Failure, Response};
-pub use server::{Answer, DEADLINE, MAX_CLIENTS, MAX_LINE, serve};
-pub use socket::{OperatorSocket, SocketError};
+pub use client::{AdminClient, RenderFn};
+pub use protocol::{ErrorCode, AdminError, AdminResponse};
+pub use server::{RequestHandler, REQUEST_TIMEOUT, MAX_CLIENTS, MAX_REQUEST_LEN, serve};
+pub use socket::{AdminSocket, AdminSocketError};

@@ -6,27 +6,27 @@ use serde_json::Value;
 /// An answer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Response {
+pub enum AdminResponse {
     /// What was asked for.
     Result(Value),
     /// Why there is no answer.
-    Error(Failure),
+    Error(AdminError),
 }
 
 /// Why there is no answer, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct AdminError {
     /// The kind of failure.
-    pub code: Code,
+    pub code: ErrorCode,
     /// What is wrong.
     pub message: String,
     /// What to do.
     pub remedy: String,
 }
 
-impl Failure {
+impl AdminError {
     /// A failure; it always has a remedy.
-    pub fn new(code: Code, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { code, message: message.into(), remedy: remedy.into() }
     }
 }
@@ -34,7 +34,7 @@ impl Failure {
 /// Kinds of failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Code {
+pub enum ErrorCode {
     /// The question is wrong.
     BadInput,
     /// No audit line has this decision id.

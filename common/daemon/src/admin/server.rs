@@ -12,49 +12,49 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::protocol::{Code, Failure, Response};
-use super::socket::{OperatorSocket, may_ask, own_uid};
+use super::protocol::{ErrorCode, AdminError, AdminResponse};
+use super::socket::{AdminSocket, is_authorized, own_uid};
 use crate::unix::UnixStream;
 
 /// Clients at once; one more is told to come again.
 pub const MAX_CLIENTS: usize = 16;
 /// Longest question. A decision input has a path of at most 8 KiB.
-pub const MAX_LINE: usize = 64 * 1024;
+pub const MAX_REQUEST_LEN: usize = 64 * 1024;
 /// Longest time for a question to arrive, again for its answer to be made, and again for the answer to be read.
-pub const DEADLINE: Duration = Duration::from_secs(30);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What answers a question of the type `Q`. It may block.
-pub trait Answer<Q>: Fn(Q) -> Result<Value, Failure> + Send + Sync + 'static {}
+pub trait RequestHandler<Q>: Fn(Q) -> Result<Value, AdminError> + Send + Sync + 'static {}
 
-impl<Q, F: Fn(Q) -> Result<Value, Failure> + Send + Sync + 'static> Answer<Q> for F {}
+impl<Q, F: Fn(Q) -> Result<Value, AdminError> + Send + Sync + 'static> RequestHandler<Q> for F {}
 
 /// Serves until `stop` resolves; then clients are cut off.
 ///
 /// # Errors
 /// When the socket cannot be used on this runtime.
 pub async fn serve<Q: DeserializeOwned + Send + 'static>(
-    socket: &OperatorSocket,
-    answer: impl Answer<Q>,
+    socket: &AdminSocket,
+    handler: impl RequestHandler<Q>,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let answer = Arc::new(answer);
+    let handler = Arc::new(handler);
     let listener = socket.listener()?;
-    let mut spare = Spare::default();
+    let mut spare = SpareFd::default();
     let mut clients = JoinSet::new();
     tokio::pin!(stop);
     loop {
-        spare.keep();
+        spare.reserve();
         tokio::select! {
             () = &mut stop => return Ok(()),
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
-                Ok(stream) => admit(stream, &answer, &mut clients),
+                Ok(stream) => admit(stream, &handler, &mut clients),
                 // Out of descriptors, which is when an operator has questions: one client gets the one that was kept.
                 Err(error) => {
                     tracing::warn!(%error, "the operator's socket cannot accept a client");
-                    spare.give_up();
+                    spare.release();
                     if let Some(Ok(stream)) = listener.accept().now_or_never() {
-                        admit(stream, &answer, &mut clients);
+                        admit(stream, &handler, &mut clients);
                     }
                     // The error stays until a descriptor is free, so wait instead of spinning. A client that goes leaves its
                     // own behind, which is to be kept again before anybody else takes it.
@@ -70,97 +70,97 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
 
 /// A descriptor that is kept for the moment when there are no others.
 #[derive(Default)]
-struct Spare(Option<std::fs::File>);
+struct SpareFd(Option<std::fs::File>);
 
-impl Spare {
+impl SpareFd {
     /// Opens a spare descriptor if there is none and one is free.
-    fn keep(&mut self) {
+    fn reserve(&mut self) {
         if self.0.is_none() {
             self.0 = std::fs::File::open("/dev/null").ok();
         }
     }
 
-    fn give_up(&mut self) {
+    fn release(&mut self) {
         self.0 = None;
     }
 }
 
 fn admit<Q: DeserializeOwned + Send + 'static>(
     stream: UnixStream,
-    answer: &Arc<impl Answer<Q>>,
+    handler: &Arc<impl RequestHandler<Q>>,
     clients: &mut JoinSet<()>,
 ) {
-    let own = own_uid();
+    let daemon_uid = own_uid();
     let uid = stream.peer_cred().ok().map(|cred| cred.uid());
-    let refusal = match uid {
-        Some(uid) if may_ask(uid, own) => (clients.len() >= MAX_CLIENTS)
-            .then(|| Failure::new(Code::Busy, format!("{MAX_CLIENTS} clients are connected"), "try again")),
+    let rejection = match uid {
+        Some(uid) if is_authorized(uid, daemon_uid) => (clients.len() >= MAX_CLIENTS)
+            .then(|| AdminError::new(ErrorCode::Busy, format!("{MAX_CLIENTS} clients are connected"), "try again")),
         _ => {
             tracing::warn!(uid, "refused a client of the operator's socket");
-            Some(Failure::new(Code::Forbidden, "this user may not ask", format!("run it as root or as uid {own}")))
+            Some(AdminError::new(ErrorCode::Forbidden, "this user may not ask", format!("run it as root or as uid {daemon_uid}")))
         }
     };
-    match refusal {
+    match rejection {
         // One small write into an empty socket buffer: it does not wait.
-        Some(failure) => {
-            let _ = send(&stream, &line(&Response::Error(failure)), SendFlags::NOSIGNAL);
+        Some(error) => {
+            let _ = send(&stream, &encode_line(&AdminResponse::Error(error)), SendFlags::NOSIGNAL);
         }
         None => {
-            let answer = Arc::clone(answer);
-            clients.spawn(async move { talk(stream, answer).await.unwrap_or_default() });
+            let handler = Arc::clone(handler);
+            clients.spawn(async move { serve_client(stream, handler).await.unwrap_or_default() });
         }
     }
 }
 
-async fn talk<Q: DeserializeOwned + Send + 'static>(stream: UnixStream, answer: Arc<impl Answer<Q>>) -> io::Result<()> {
+async fn serve_client<Q: DeserializeOwned + Send + 'static>(stream: UnixStream, handler: Arc<impl RequestHandler<Q>>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let mut question = Vec::new();
+    let mut request_line = Vec::new();
     loop {
-        question.clear();
-        let mut bounded = (&mut stream).take(MAX_LINE as u64 + 1);
-        let got = timeout(DEADLINE, bounded.read_until(b'\n', &mut question)).await??;
-        if got == 0 {
+        request_line.clear();
+        let mut bounded = (&mut stream).take(MAX_REQUEST_LEN as u64 + 1);
+        let len = timeout(REQUEST_TIMEOUT, bounded.read_until(b'\n', &mut request_line)).await??;
+        if len == 0 {
             return Ok(());
         }
-        let whole = question.last() == Some(&b'\n');
-        let response = if whole { respond(&question, &answer).await } else { too_long() };
-        timeout(DEADLINE, stream.write_all(&line(&response))).await??;
+        let is_complete = request_line.last() == Some(&b'\n');
+        let response = if is_complete { respond(&request_line, &handler).await } else { too_long() };
+        timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(&response))).await??;
         // After half a question nobody knows where the next one starts.
-        if !whole {
+        if !is_complete {
             return Ok(());
         }
     }
 }
 
-async fn respond<Q: DeserializeOwned + Send + 'static>(question: &[u8], answer: &Arc<impl Answer<Q>>) -> Response {
-    let request: Q = match serde_json::from_slice(question) {
+async fn respond<Q: DeserializeOwned + Send + 'static>(request_line: &[u8], handler: &Arc<impl RequestHandler<Q>>) -> AdminResponse {
+    let request: Q = match serde_json::from_slice(request_line) {
         Ok(request) => request,
         Err(error) => {
             let remedy = "send one JSON object a line, such as {\"op\":\"ready\"}";
-            return Response::Error(Failure::new(Code::BadInput, format!("not a question: {error}"), remedy));
+            return AdminResponse::Error(AdminError::new(ErrorCode::BadInput, format!("not a question: {error}"), remedy));
         }
     };
-    let answer = Arc::clone(answer);
+    let handler = Arc::clone(handler);
     // An answer may take long, and must not hold up the connections of this thread.
-    let work = tokio::task::spawn_blocking(move || answer(request));
-    match timeout(DEADLINE, work).await {
-        Ok(Ok(Ok(result))) => Response::Result(result),
-        Ok(Ok(Err(failure))) => Response::Error(failure),
-        Ok(Err(_)) => Response::Error(Failure::new(Code::Failed, "the answer panicked", "see the daemon's log")),
-        Err(_) => Response::Error(Failure::new(
-            Code::Failed,
+    let task = tokio::task::spawn_blocking(move || handler(request));
+    match timeout(REQUEST_TIMEOUT, task).await {
+        Ok(Ok(Ok(result))) => AdminResponse::Result(result),
+        Ok(Ok(Err(error))) => AdminResponse::Error(error),
+        Ok(Err(_)) => AdminResponse::Error(AdminError::new(ErrorCode::Failed, "the answer panicked", "see the daemon's log")),
+        Err(_) => AdminResponse::Error(AdminError::new(
+            ErrorCode::Failed,
             "the answer took too long",
             "try again when the node is less busy",
         )),
     }
 }
 
-fn too_long() -> Response {
-    let message = format!("the question has no end within {MAX_LINE} bytes");
-    Response::Error(Failure::new(Code::BadInput, message, "end it with a newline"))
+fn too_long() -> AdminResponse {
+    let message = format!("the question has no end within {MAX_REQUEST_LEN} bytes");
+    AdminResponse::Error(AdminError::new(ErrorCode::BadInput, message, "end it with a newline"))
 }
 
-fn line(response: &Response) -> Vec<u8> {
+fn encode_line(response: &AdminResponse) -> Vec<u8> {
     let mut bytes = serde_json::to_vec(response).unwrap_or_default();
     bytes.push(b'\n');
     bytes

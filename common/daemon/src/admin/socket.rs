@@ -14,10 +14,10 @@ use crate::unix::{self, UnixListener};
 
 /// Why the operator's socket cannot be opened.
 #[derive(Debug, Error)]
-pub enum SocketError {
+pub enum AdminSocketError {
     /// The folder is not there, or not for us to write to.
     #[error("the folder of admin.socket, {path}, cannot be used; create it for this daemon's user with mode 0750", path = path.display())]
-    Folder {
+    Directory {
         /// The folder.
         path: PathBuf,
         /// Why not.
@@ -25,20 +25,20 @@ pub enum SocketError {
         source: io::Error,
     },
     /// Others could put a socket of their own in its place.
-    #[error("the folder of admin.socket, {path}, can be changed by others ({why}); use one that belongs to root or this daemon's user, mode 0750", path = path.display())]
-    UnsafeFolder {
+    #[error("the folder of admin.socket, {path}, can be changed by others ({reason}); use one that belongs to root or this daemon's user, mode 0750", path = path.display())]
+    UnsafeDir {
         /// The folder.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// Something that we did not make is there.
-    #[error("{path} is there already and {why}; remove it if it is not needed, or choose another admin.socket", path = path.display())]
+    #[error("{path} is there already and {reason}; remove it if it is not needed, or choose another admin.socket", path = path.display())]
     Occupied {
         /// The path.
         path: PathBuf,
         /// What it is.
-        why: String,
+        reason: String,
     },
     /// Another daemon answers there.
     #[error("another daemon already answers on {path}; stop it, or choose another admin.socket", path = .0.display())]
@@ -56,32 +56,32 @@ pub enum SocketError {
 
 /// The bound socket. Dropping it removes the path, if what is there is still ours.
 #[derive(Debug)]
-pub struct OperatorSocket {
+pub struct AdminSocket {
     listener: Socket,
     path: PathBuf,
     inode: (u64, u64),
 }
 
-impl OperatorSocket {
+impl AdminSocket {
     /// Binds `path` with mode 0660.
     ///
     /// # Errors
     /// When the folder is not safe, or the path belongs to somebody else or to another running daemon.
-    pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let folder = folder_of(path);
-        check_folder(folder)?;
-        clear(path)?;
-        let failed = |source| SocketError::Bind { path: path.to_owned(), source };
+    pub fn bind(path: &Path) -> Result<Self, AdminSocketError> {
+        let dir = parent_dir(path);
+        check_dir(dir)?;
+        remove_stale(path)?;
+        let to_error = |source| AdminSocketError::Bind { path: path.to_owned(), source };
         // Bound under another name first: by the time clients find it, its mode is set and it listens.
-        let early = folder.join(format!(".{}", std::process::id()));
-        let _ = fs::remove_file(&early);
-        let listener = unix::listen(&early).map_err(failed)?;
-        let placed = fs::set_permissions(&early, fs::Permissions::from_mode(0o660))
-            .and_then(|()| fs::symlink_metadata(&early))
-            .and_then(|meta| fs::rename(&early, path).map(|()| (meta.dev(), meta.ino())));
-        let inode = placed.map_err(|error| {
-            let _ = fs::remove_file(&early);
-            failed(error)
+        let temp_path = dir.join(format!(".{}", std::process::id()));
+        let _ = fs::remove_file(&temp_path);
+        let listener = unix::listen(&temp_path).map_err(to_error)?;
+        let renamed = fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o660))
+            .and_then(|()| fs::symlink_metadata(&temp_path))
+            .and_then(|meta| fs::rename(&temp_path, path).map(|()| (meta.dev(), meta.ino())));
+        let inode = renamed.map_err(|error| {
+            let _ = fs::remove_file(&temp_path);
+            to_error(error)
         })?;
         Ok(Self { listener, path: path.to_owned(), inode })
     }
@@ -90,9 +90,9 @@ impl OperatorSocket {
     ///
     /// # Errors
     /// When the folder is not safe, or what is at the path is no socket of our user.
-    pub fn check(path: &Path) -> Result<(), SocketError> {
-        check_folder(folder_of(path))?;
-        is_stale(path).map(drop)
+    pub fn check(path: &Path) -> Result<(), AdminSocketError> {
+        check_dir(parent_dir(path))?;
+        own_socket_exists(path).map(drop)
     }
 
     /// Where it is.
@@ -107,28 +107,28 @@ impl OperatorSocket {
     }
 }
 
-impl Drop for OperatorSocket {
+impl Drop for AdminSocket {
     fn drop(&mut self) {
-        let ours = fs::symlink_metadata(&self.path).is_ok_and(|meta| (meta.dev(), meta.ino()) == self.inode);
-        if ours {
+        let is_ours = fs::symlink_metadata(&self.path).is_ok_and(|meta| (meta.dev(), meta.ino()) == self.inode);
+        if is_ours {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
 /// Whether a process with this uid may ask: root, and whoever runs the daemon.
-pub(super) fn may_ask(uid: u32, own: u32) -> bool {
-    uid == 0 || uid == own
+pub(super) fn is_authorized(uid: u32, daemon_uid: u32) -> bool {
+    uid == 0 || uid == daemon_uid
 }
 
 pub(super) fn own_uid() -> u32 {
     nix::unistd::geteuid().as_raw()
 }
 
-fn check_folder(folder: &Path) -> Result<(), SocketError> {
-    let failed = |source| SocketError::Folder { path: folder.to_owned(), source };
-    let meta = fs::metadata(folder).map_err(failed)?;
-    let why = if !meta.is_dir() {
+fn check_dir(dir: &Path) -> Result<(), AdminSocketError> {
+    let to_error = |source| AdminSocketError::Directory { path: dir.to_owned(), source };
+    let meta = fs::metadata(dir).map_err(to_error)?;
+    let reason = if !meta.is_dir() {
         Some("it is not a folder".to_owned())
     } else if meta.uid() != 0 && meta.uid() != own_uid() {
         Some(format!("it belongs to uid {}", meta.uid()))
@@ -139,36 +139,36 @@ fn check_folder(folder: &Path) -> Result<(), SocketError> {
     } else {
         None
     };
-    match why {
-        Some(why) => Err(SocketError::UnsafeFolder { path: folder.to_owned(), why }),
-        None => files::may_write(folder).map_err(failed),
+    match reason {
+        Some(reason) => Err(AdminSocketError::UnsafeDir { path: dir.to_owned(), reason }),
+        None => files::check_writable(dir).map_err(to_error),
     }
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Removes what a killed daemon left at the path, and nothing else.
-fn clear(path: &Path) -> Result<(), SocketError> {
-    if !is_stale(path)? {
+fn remove_stale(path: &Path) -> Result<(), AdminSocketError> {
+    if !own_socket_exists(path)? {
         return Ok(());
     }
     match UnixStream::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(|source| SocketError::Bind { path: path.to_owned(), source })
+            fs::remove_file(path).map_err(|source| AdminSocketError::Bind { path: path.to_owned(), source })
         }
-        _ => Err(SocketError::InUse(path.to_owned())),
+        _ => Err(AdminSocketError::InUse(path.to_owned())),
     }
 }
 
 /// Whether there is a socket of a daemon of this user, which may have ended; `false`: nothing is there.
-fn is_stale(path: &Path) -> Result<bool, SocketError> {
-    let occupied = |why: &str| SocketError::Occupied { path: path.to_owned(), why: why.to_owned() };
+fn own_socket_exists(path: &Path) -> Result<bool, AdminSocketError> {
+    let occupied = |reason: &str| AdminSocketError::Occupied { path: path.to_owned(), reason: reason.to_owned() };
     let meta = match fs::symlink_metadata(path) {
         Ok(meta) => meta,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(source) => return Err(SocketError::Bind { path: path.to_owned(), source }),
+        Err(source) => return Err(AdminSocketError::Bind { path: path.to_owned(), source }),
     };
     if !meta.file_type().is_socket() {
         return Err(occupied("is not a socket"));
@@ -184,9 +184,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_root_and_the_own_user_may_ask() {
-        assert!(!may_ask(1000, 64_000));
-        assert!(!may_ask(64_000, 0), "root's daemon does not answer other users");
-        assert!(may_ask(0, 64_000) && may_ask(64_000, 64_000));
+    fn authorizes_only_root_and_owner() {
+        assert!(!is_authorized(1000, 64_000));
+        assert!(!is_authorized(64_000, 0), "root's daemon does not answer other users");
+        assert!(is_authorized(0, 64_000) && is_authorized(64_000, 64_000));
     }
 }

@@ -19,21 +19,21 @@ use std::time::Duration;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::search::MAX_LINE;
+use super::search::MAX_LINE_LEN;
 use crate::files;
 
 /// The last field of a line: no text in a line has such quotes.
-const FIELD: &[u8] = b",\"previous\":\"";
+const PREVIOUS_FIELD: &[u8] = b",\"previous\":\"";
 /// The length of that field with its value and the closing brace.
-const SUFFIX_LEN: usize = FIELD.len() + 2 * size_of::<Hash>() + 2;
+const SUFFIX_LEN: usize = PREVIOUS_FIELD.len() + 2 * size_of::<Hash>() + 2;
 /// The start of the record that covers a gap.
-const TORN: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
+const TORN_PREFIX: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
 /// What the first line of a chain names.
-const NOTHING: Hash = [0; 32];
+const GENESIS_HASH: Hash = [0; 32];
 /// Faults that are told one by one.
-const TOLD: usize = 100;
+const MAX_REPORTED: usize = 100;
 /// How many bytes at the end of a file are searched for a chained line.
-const TAIL: u64 = 4 * MAX_LINE as u64;
+const TAIL_LEN: u64 = 4 * MAX_LINE_LEN as u64;
 /// The longest gap that a starting writer covers, in bytes. It bounds the startup time.
 const MAX_GAP: u64 = 64 << 20;
 /// How often, and how long, [`verify`] waits for a running writer to finish the last line.
@@ -48,105 +48,105 @@ pub(super) struct Chain(Hash);
 impl Chain {
     /// Continues the chain in the file at `path`, or in the file that it was renamed to. Appends a record to `held` for
     /// each gap after the last chained line.
-    pub(super) fn resume(path: &Path, held: &mut Vec<u8>) -> Self {
-        let end_of = |path: &Path| {
-            let end = End::read(path, TAIL).filter(|end| end.last.is_some());
-            end.or_else(|| End::read(path, MAX_GAP)).unwrap_or_default()
+    pub(super) fn resume(path: &Path, pending: &mut Vec<u8>) -> Self {
+        let tail_of = |path: &Path| {
+            let tail = ChainTail::read(path, TAIL_LEN).filter(|tail| tail.last.is_some());
+            tail.or_else(|| ChainTail::read(path, MAX_GAP)).unwrap_or_default()
         };
-        let current = end_of(path);
-        let former = if current.last.is_none() { renamed(path) } else { None };
-        let former = former.map(|path| end_of(&path)).unwrap_or_default();
-        let mut chain = Self(current.last.or(former.last).unwrap_or(NOTHING));
-        for gap in former.gap.into_iter().chain(current.gap) {
-            chain.cover(gap, held);
+        let current = tail_of(path);
+        let rotated = if current.last.is_none() { latest_rotation(path) } else { None };
+        let rotated = rotated.map(|path| tail_of(&path)).unwrap_or_default();
+        let mut chain = Self(current.last.or(rotated.last).unwrap_or(GENESIS_HASH));
+        for gap in rotated.gap.into_iter().chain(current.gap) {
+            chain.cover(gap, pending);
         }
         chain
     }
 
     /// Adds whole lines to `held`, each with the hash of the one before it.
-    pub(super) fn link(&mut self, lines: &[u8], held: &mut Vec<u8>) {
+    pub(super) fn link(&mut self, lines: &[u8], pending: &mut Vec<u8>) {
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
-            match trimmed(line).strip_suffix(b"}") {
-                Some(fields) => self.append(fields, held),
-                None => held.extend([trimmed(line), b"\n"].concat()),
+            match strip_newline(line).strip_suffix(b"}") {
+                Some(fields) => self.append(fields, pending),
+                None => pending.extend([strip_newline(line), b"\n"].concat()),
             }
         }
     }
 
     /// Covers the first `written` bytes of `held`, which remain as a torn line in a file that was rotated away.
-    pub(super) fn cover_partial_write(&mut self, written: usize, held: &mut Vec<u8>) {
-        let pending = std::mem::take(held);
-        let lines = || pending.split(|byte| *byte == b'\n').filter_map(|line| Some((line, named(line)?)));
+    pub(super) fn cover_partial_write(&mut self, written: usize, pending: &mut Vec<u8>) {
+        let unwritten = std::mem::take(pending);
+        let lines = || unwritten.split(|byte| *byte == b'\n').filter_map(|line| Some((line, previous_hash(line)?)));
         self.0 = lines().next().map_or(self.0, |(_, previous)| previous);
-        self.cover(hash(&[&pending[..written], b"\n"].concat()), held);
+        self.cover(hash(&[&unwritten[..written], b"\n"].concat()), pending);
         for (line, _) in lines() {
-            self.append(&line[..line.len() - SUFFIX_LEN], held);
+            self.append(&line[..line.len() - SUFFIX_LEN], pending);
         }
     }
 
-    fn cover(&mut self, gap: Hash, held: &mut Vec<u8>) {
-        self.append(&[TORN, hex::encode(gap).as_bytes(), b"\""].concat(), held);
+    fn cover(&mut self, gap: Hash, pending: &mut Vec<u8>) {
+        self.append(&[TORN_PREFIX, hex::encode(gap).as_bytes(), b"\""].concat(), pending);
     }
 
     /// Appends a line, given as a JSON object without its closing brace.
-    fn append(&mut self, fields: &[u8], held: &mut Vec<u8>) {
-        let from = held.len();
-        for part in [fields, FIELD, hex::encode(self.0).as_bytes(), b"\"}"] {
-            held.extend_from_slice(part);
+    fn append(&mut self, fields: &[u8], pending: &mut Vec<u8>) {
+        let start = pending.len();
+        for part in [fields, PREVIOUS_FIELD, hex::encode(self.0).as_bytes(), b"\"}"] {
+            pending.extend_from_slice(part);
         }
-        self.0 = hash(&held[from..]);
-        held.push(b'\n');
+        self.0 = hash(&pending[start..]);
+        pending.push(b'\n');
     }
 }
 
 /// The hashes of the last chained line of a file and of the gap after it.
 #[derive(Default)]
-struct End {
+struct ChainTail {
     last: Option<Hash>,
     gap: Option<Hash>,
 }
 
-impl End {
+impl ChainTail {
     /// Reads the last `window` bytes. Returns `None` for a missing file, a device, or a gap longer than the window.
     fn read(path: &Path, window: u64) -> Option<Self> {
         let mut file = files::open(path).ok()?;
-        let from = file.metadata().ok()?.len().saturating_sub(window);
-        file.seek(SeekFrom::Start(from)).ok()?;
+        let start = file.metadata().ok()?.len().saturating_sub(window);
+        file.seek(SeekFrom::Start(start)).ok()?;
         let mut reader = BufReader::new(file.take(window));
-        if from > 0 {
+        if start > 0 {
             reader.skip_until(b'\n').ok()?;
         }
-        let mut end = Self::default();
-        let visit = |_, part: Part<'_>| match part {
-            Part::Line { text, .. } => end = Self { last: Some(hash(text)), gap: None },
-            Part::Gap(gap) => end.gap = Some(gap),
+        let mut tail = Self::default();
+        let visit = |_, segment: Segment<'_>| match segment {
+            Segment::Line { text, .. } => tail = Self { last: Some(hash(text)), gap: None },
+            Segment::Gap(gap) => tail.gap = Some(gap),
         };
         scan(reader, visit).ok()?;
-        (from == 0 || end.last.is_some()).then_some(end)
+        (start == 0 || tail.last.is_some()).then_some(tail)
     }
 }
 
 /// The file beside the log at `path` that it was renamed to last, whatever rotation calls it: the newest one whose name begins like the
 /// log's, and which has lines of a chain. What was compressed has none.
 #[must_use]
-pub fn renamed(path: &Path) -> Option<PathBuf> {
+pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    let is_former = |other: &OsStr| other != name && other.as_encoded_bytes().starts_with(name.as_encoded_bytes());
-    let entries = fs::read_dir(folder).ok()?.flatten().filter(|entry| is_former(&entry.file_name()));
-    let mut former: Vec<_> =
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    let is_rotation = |other: &OsStr| other != name && other.as_encoded_bytes().starts_with(name.as_encoded_bytes());
+    let entries = fs::read_dir(dir).ok()?.flatten().filter(|entry| is_rotation(&entry.file_name()));
+    let mut rotated: Vec<_> =
         entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
-    former.sort();
-    former
+    rotated.sort();
+    rotated
         .into_iter()
         .rev()
         .map(|(_, path)| path)
-        .find(|path| End::read(path, TAIL).is_some_and(|end| end.last.is_some()))
+        .find(|path| ChainTail::read(path, TAIL_LEN).is_some_and(|tail| tail.last.is_some()))
 }
 
 /// What the chain in some files says.
 #[derive(Debug, Default, Serialize)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Lines that follow on the one before them.
     pub lines: u64,
     /// Torn lines that the chain covers, as `file:line`: the first hundred.
@@ -165,20 +165,20 @@ pub struct Verified {
 ///
 /// # Errors
 /// The file that cannot be read, and why.
-pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<Verified, (PathBuf, io::Error)> {
-    let mut walk = Walk { found: Verified::default(), known, before: None, gaps: Vec::new(), has_records: false };
+pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (PathBuf, io::Error)> {
+    let mut verifier = Verifier { report: VerifyReport::default(), known, last_line: None, gaps: Vec::new(), has_records: false };
     // All before the first is read: whoever renames one meanwhile changes nothing.
     let opened = files.iter().map(|path| snapshot(path).map_err(|error| (path.clone(), error)));
     for (path, file) in files.iter().zip(opened.collect::<Result<Vec<_>, _>>()?) {
-        let visit = |number, part: Part<'_>| match part {
-            Part::Line { text, previous } => walk.line(text, previous, path, number),
-            Part::Gap(gap) => walk.gaps.push((gap, place(path, number))),
+        let visit = |number, segment: Segment<'_>| match segment {
+            Segment::Line { text, previous } => verifier.visit_line(text, previous, path, number),
+            Segment::Gap(gap) => verifier.gaps.push((gap, location(path, number))),
         };
         scan(BufReader::with_capacity(1 << 20, file), visit).map_err(|error| (path.clone(), error))?;
     }
-    walk.report_gaps();
-    walk.found.last = walk.before.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
-    Ok(walk.found)
+    verifier.report_gaps();
+    verifier.report.last = verifier.last_line.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
+    Ok(verifier.report)
 }
 
 /// Opens a file at its current length. A write that is in progress must not look like a torn line.
@@ -197,27 +197,27 @@ fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
     Ok(file.take(length))
 }
 
-struct Walk<'a> {
-    found: Verified,
+struct Verifier<'a> {
+    report: VerifyReport,
     known: Option<&'a str>,
     /// The last line of the chain: its hash, and where it is.
-    before: Option<(Hash, &'a Path, u64)>,
+    last_line: Option<(Hash, &'a Path, u64)>,
     /// Gaps that no record has covered yet, and where they start.
     gaps: Vec<(Hash, String)>,
     /// Whether there was an ordinary record. Before the first one, a `torn` record may refer to an older file.
     has_records: bool,
 }
 
-impl<'a> Walk<'a> {
-    fn line(&mut self, text: &[u8], previous: Hash, path: &'a Path, number: u64) {
-        let covered = text.strip_prefix(TORN).and_then(|rest| decode(rest.get(..2 * size_of::<Hash>())?));
+impl<'a> Verifier<'a> {
+    fn visit_line(&mut self, text: &[u8], previous: Hash, path: &'a Path, number: u64) {
+        let covered = text.strip_prefix(TORN_PREFIX).and_then(|rest| decode(rest.get(..2 * size_of::<Hash>())?));
         match covered.map(|covered| self.gaps.iter().position(|(gap, _)| *gap == covered)) {
-            Some(Some(at)) => {
-                let (_, place) = self.gaps.remove(at);
-                tell(&mut self.found.torn, || place);
+            Some(Some(index)) => {
+                let (_, location) = self.gaps.remove(index);
+                push_limited(&mut self.report.torn, || location);
             }
-            Some(None) if self.has_records => tell(&mut self.found.faults, || {
-                format!("{} covers a torn line that was changed or removed", place(path, number))
+            Some(None) if self.has_records => push_limited(&mut self.report.faults, || {
+                format!("{} covers a torn line that was changed or removed", location(path, number))
             }),
             Some(None) => {}
             None => {
@@ -225,38 +225,38 @@ impl<'a> Walk<'a> {
                 self.has_records = true;
             }
         }
-        match self.before {
-            None => self.found.begins_inside = previous != NOTHING,
-            Some((before, ..)) if previous == before => {}
-            Some(_) if previous == NOTHING && number == 1 => tell(&mut self.found.faults, || {
-                format!("{} starts a new chain; verify the files before it separately", place(path, number))
+        match self.last_line {
+            None => self.report.begins_inside = previous != GENESIS_HASH,
+            Some((last_hash, ..)) if previous == last_hash => {}
+            Some(_) if previous == GENESIS_HASH && number == 1 => push_limited(&mut self.report.faults, || {
+                format!("{} starts a new chain; verify the files before it separately", location(path, number))
             }),
-            Some((_, file, at)) => tell(&mut self.found.faults, || {
+            Some((_, file, line_number)) => push_limited(&mut self.report.faults, || {
                 let order = if number == 1 { "; name all files, the oldest first" } else { "" };
-                let (here, before) = (place(path, number), place(file, at));
+                let (here, before) = (location(path, number), location(file, line_number));
                 format!("{here} does not follow on {before}: one of them, or what was between them, was changed{order}")
             }),
         }
         let hash = hash(text);
-        self.found.lines += 1;
+        self.report.lines += 1;
         if self.known.is_some_and(|known| known.eq_ignore_ascii_case(&hex::encode(hash))) {
-            self.found.has_known = true;
+            self.report.has_known = true;
             // Anyone can append records, so those after the known line must not vouch for bytes before it.
             self.report_gaps();
         }
-        self.before = Some((hash, path, number));
+        self.last_line = Some((hash, path, number));
     }
 
     fn report_gaps(&mut self) {
-        for (_, place) in self.gaps.drain(..) {
+        for (_, location) in self.gaps.drain(..) {
             let causes = "it was edited or compressed,\n  or it is torn and the writer has not restarted yet";
-            tell(&mut self.found.faults, || format!("{place} is not covered by the chain: {causes}"));
+            push_limited(&mut self.report.faults, || format!("{location} is not covered by the chain: {causes}"));
         }
     }
 }
 
 /// A part of a log file.
-enum Part<'a> {
+enum Segment<'a> {
     /// A chained line without its line feed.
     Line { text: &'a [u8], previous: Hash },
     /// The hash of consecutive other lines. A missing line feed at the end of the file counts as present.
@@ -264,49 +264,49 @@ enum Part<'a> {
 }
 
 /// Splits all bytes of `reader` into parts, and calls `visit` with each one and its first line number.
-fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Part<'_>)) -> io::Result<()> {
-    let (mut piece, mut number, mut is_line_start) = (Vec::new(), 0, true);
+fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io::Result<()> {
+    let (mut chunk, mut number, mut is_line_start) = (Vec::new(), 0, true);
     let mut gap: Option<(u64, Sha256)> = None;
-    while reader.by_ref().take(MAX_LINE as u64).read_until(b'\n', &mut piece)? > 0 {
+    while reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', &mut chunk)? > 0 {
         number += u64::from(is_line_start);
-        let is_whole = is_line_start && trimmed(&piece).len() < MAX_LINE;
-        if let Some(previous) = named(trimmed(&piece)).filter(|_| is_whole) {
+        let is_complete = is_line_start && strip_newline(&chunk).len() < MAX_LINE_LEN;
+        if let Some(previous) = previous_hash(strip_newline(&chunk)).filter(|_| is_complete) {
             if let Some((start, hasher)) = gap.take() {
-                visit(start, Part::Gap(hasher.finalize().into()));
+                visit(start, Segment::Gap(hasher.finalize().into()));
             }
-            visit(number, Part::Line { text: trimmed(&piece), previous });
+            visit(number, Segment::Line { text: strip_newline(&chunk), previous });
         } else {
-            gap.get_or_insert_with(|| (number, Sha256::new())).1.update(&piece);
+            gap.get_or_insert_with(|| (number, Sha256::new())).1.update(&chunk);
         }
-        is_line_start = piece.ends_with(b"\n");
-        piece.clear();
+        is_line_start = chunk.ends_with(b"\n");
+        chunk.clear();
     }
     if let Some((start, hasher)) = gap {
-        visit(start, Part::Gap(hasher.chain_update(if is_line_start { "" } else { "\n" }).finalize().into()));
+        visit(start, Segment::Gap(hasher.chain_update(if is_line_start { "" } else { "\n" }).finalize().into()));
     }
     Ok(())
 }
 
 /// Adds to a list that has an end.
-fn tell(list: &mut Vec<String>, what: impl FnOnce() -> String) {
-    if list.len() < TOLD {
-        list.push(what());
+fn push_limited(list: &mut Vec<String>, entry: impl FnOnce() -> String) {
+    if list.len() < MAX_REPORTED {
+        list.push(entry());
     }
 }
 
-fn place(path: &Path, number: u64) -> String {
+fn location(path: &Path, number: u64) -> String {
     format!("{}:{number}", path.display())
 }
 
 /// The hash that a line names.
-fn named(text: &[u8]) -> Option<Hash> {
+fn previous_hash(text: &[u8]) -> Option<Hash> {
     let text = text.strip_suffix(b"\"}")?;
     let (start, digits) = text.split_at_checked(text.len().checked_sub(2 * size_of::<Hash>())?)?;
-    decode(digits).filter(|_| start.ends_with(FIELD))
+    decode(digits).filter(|_| start.ends_with(PREVIOUS_FIELD))
 }
 
 fn decode(digits: &[u8]) -> Option<Hash> {
-    let mut hash = NOTHING;
+    let mut hash = GENESIS_HASH;
     hex::decode_to_slice(digits, &mut hash).ok()?;
     Some(hash)
 }
@@ -315,7 +315,7 @@ fn hash(text: &[u8]) -> Hash {
     Sha256::digest(text).into()
 }
 
-fn trimmed(line: &[u8]) -> &[u8] {
+fn strip_newline(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\n").unwrap_or(line)
 }
 
@@ -333,56 +333,56 @@ mod tests {
         fs::write(path, text).expect("written");
     }
 
-    fn verified(files: &[&Path]) -> Verified {
+    fn verify_paths(files: &[&Path]) -> VerifyReport {
         let files: Vec<PathBuf> = files.iter().map(|path| path.to_path_buf()).collect();
         verify(&files, None).expect("readable")
     }
 
     #[test]
-    fn a_chain_goes_on_over_restarts_and_renamed_files_and_stays_json() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("audit.jsonl");
+    fn continues_across_restart_and_rotation() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         write(&path, b"{\"a\":3}\n");
         // What is older, or no log, is not what it was renamed to.
-        fs::write(folder.path().join("audit.jsonl.9"), "{}\n").expect("written");
-        let renamed = folder.path().join("audit.jsonl-20261224");
-        fs::rename(&path, &renamed).expect("moved");
-        assert_eq!(super::renamed(&path).as_ref(), Some(&renamed));
+        fs::write(dir.path().join("audit.jsonl.9"), "{}\n").expect("written");
+        let rotated = dir.path().join("audit.jsonl-20261224");
+        fs::rename(&path, &rotated).expect("moved");
+        assert_eq!(super::latest_rotation(&path).as_ref(), Some(&rotated));
         write(&path, b"{\"a\":4}\n");
-        let found = verified(&[&renamed, &path]);
-        assert_eq!(found.lines, 4, "{found:?}");
-        assert!(found.faults.is_empty(), "{found:?}");
-        let alone = verified(&[&path]);
-        assert!(alone.lines == 1 && alone.begins_inside && !found.begins_inside, "older files may be gone");
-        let faults = verified(&[&path, &renamed]).faults;
+        let report = verify_paths(&[&rotated, &path]);
+        assert_eq!(report.lines, 4, "{report:?}");
+        assert!(report.faults.is_empty(), "{report:?}");
+        let current_only = verify_paths(&[&path]);
+        assert!(current_only.lines == 1 && current_only.begins_inside && !report.begins_inside, "older files may be gone");
+        let faults = verify_paths(&[&path, &rotated]).faults;
         assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
         let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).expect("a log")).expect("JSON");
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
     }
 
     #[test]
-    fn a_line_that_was_changed_removed_added_or_stripped_is_found() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("audit.jsonl");
+    fn detects_tampered_lines() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("audit.jsonl");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n{\"a\":4}\n");
         let text = fs::read_to_string(&path).expect("a log");
         let lines: Vec<&str> = text.lines().collect();
-        let with = |lines: &[&str]| {
+        let faults_for = |lines: &[&str]| {
             fs::write(&path, lines.join("\n") + "\n").expect("written");
-            verified(&[&path]).faults
+            verify_paths(&[&path]).faults
         };
-        assert!(with(&lines).is_empty());
+        assert!(faults_for(&lines).is_empty());
         let changed = lines[1].replace(":2", ":9");
-        let third = |fault: &str| vec![format!("{}:3 {fault}", path.display())];
-        let before = |number| {
-            let why = "one of them, or what was between them, was changed";
-            third(&format!("does not follow on {}:{number}: {why}", path.display()))
+        let fault_on_line_3 = |fault: &str| vec![format!("{}:3 {fault}", path.display())];
+        let broken_link = |number| {
+            let cause = "one of them, or what was between them, was changed";
+            fault_on_line_3(&format!("does not follow on {}:{number}: {cause}", path.display()))
         };
-        assert_eq!(with(&[lines[0], &changed, lines[2], lines[3]]), before(2));
-        assert_eq!(with(&[lines[0], lines[1], lines[3]]), before(2));
-        assert_eq!(with(&[lines[0], lines[1], lines[1], lines[2], lines[3]]), before(2));
-        assert!(with(&[lines[0], lines[1], "{\"a\":3}"]).concat().contains(":3 is not covered"));
+        assert_eq!(faults_for(&[lines[0], &changed, lines[2], lines[3]]), broken_link(2));
+        assert_eq!(faults_for(&[lines[0], lines[1], lines[3]]), broken_link(2));
+        assert_eq!(faults_for(&[lines[0], lines[1], lines[1], lines[2], lines[3]]), broken_link(2));
+        assert!(faults_for(&[lines[0], lines[1], "{\"a\":3}"]).concat().contains(":3 is not covered"));
     }
 
     fn tear(path: &Path, bytes: &[u8]) {
@@ -396,14 +396,14 @@ mod tests {
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         let text = fs::read_to_string(&path).expect("a log");
         let lines: Vec<&str> = text.lines().collect();
-        let padding = " ".repeat(MAX_LINE);
+        let padding = " ".repeat(MAX_LINE_LEN);
         let (before, after) = (format!("{padding}{}", lines[1]), format!("{}{padding}", lines[1]));
         for extra in ["", "{\"a\":", "{\"a\":9}", &format!("{} ", lines[0]), &before, &after, "\u{1f}\u{8b}"] {
-            for at in 0..=lines.len() {
-                let changed = [&lines[..at], &[extra], &lines[at..]].concat();
+            for index in 0..=lines.len() {
+                let changed = [&lines[..index], &[extra], &lines[index..]].concat();
                 fs::write(&path, changed.join("\n") + "\n").expect("written");
-                let faults = verified(&[&path]).faults.concat();
-                assert!(faults.contains(&format!(":{} is not covered", at + 1)), "{extra:.20} at {at}: {faults}");
+                let faults = verify_paths(&[&path]).faults.concat();
+                assert!(faults.contains(&format!(":{} is not covered", index + 1)), "{extra:.20} at {index}: {faults}");
             }
         }
     }
@@ -413,21 +413,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("audit.jsonl");
         // Records from before the chain existed, two crashes in a row, and the zeros that a power failure leaves.
-        for gap in [&b"{\"a\":0}\n"[..], b"{\"a\":\n{\"kind\":\"to", &vec![0; 5 * MAX_LINE]] {
+        for gap in [&b"{\"a\":0}\n"[..], b"{\"a\":\n{\"kind\":\"to", &vec![0; 5 * MAX_LINE_LEN]] {
             tear(&path, gap);
-            assert!(!verified(&[&path]).faults.is_empty());
+            assert!(!verify_paths(&[&path]).faults.is_empty());
             write(&path, b"{\"a\":1}\n");
-            assert_eq!(verified(&[&path]).faults, [""; 0]);
+            assert_eq!(verify_paths(&[&path]).faults, [""; 0]);
         }
-        let found = verified(&[&path]);
-        assert_eq!((found.torn.len(), found.lines), (3, 6), "{found:?}");
-        let known = verify(std::slice::from_ref(&path), Some(&found.last.to_uppercase())).expect("readable");
-        assert!(known.has_known && !found.has_known);
+        let report = verify_paths(&[&path]);
+        assert_eq!((report.torn.len(), report.lines), (3, 6), "{report:?}");
+        let known = verify(std::slice::from_ref(&path), Some(&report.last.to_uppercase())).expect("readable");
+        assert!(known.has_known && !report.has_known);
 
         let text = fs::read_to_string(&path).expect("a log");
         for (old, new) in [("{\"a\":0}", "{\"a\":9}"), ("{\"a\":\n{\"kind\":\"to\n", "")] {
             fs::write(&path, text.replace(old, new)).expect("written");
-            assert!(!verified(&[&path]).faults.is_empty(), "{old} became {new}");
+            assert!(!verify_paths(&[&path]).faults.is_empty(), "{old} became {new}");
         }
     }
 
@@ -440,9 +440,9 @@ mod tests {
         let known = hex::encode(chain.0);
         chain.cover(hash(forged), &mut log);
         fs::write(&path, log).expect("written");
-        assert_eq!(verified(&[&path]).faults, [""; 0]);
-        let found = verify(&[path], Some(&known)).expect("readable");
-        assert!(found.has_known && found.faults.len() == 1, "{found:?}");
+        assert_eq!(verify_paths(&[&path]).faults, [""; 0]);
+        let report = verify(&[path], Some(&known)).expect("readable");
+        assert!(report.has_known && report.faults.len() == 1, "{report:?}");
     }
 
     #[test]
@@ -454,8 +454,8 @@ mod tests {
         tear(&path, b"{\"kind");
         write(&path, b"{\"a\":3}\n");
         for (files, torn) in [(&[&*rotated, &*path][..], 2), (&[&*path], 1)] {
-            let found = verified(files);
-            assert!(found.faults.is_empty() && found.torn.len() == torn, "{found:?}");
+            let report = verify_paths(files);
+            assert!(report.faults.is_empty() && report.torn.len() == torn, "{report:?}");
         }
     }
 }

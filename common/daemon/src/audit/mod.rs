@@ -13,9 +13,9 @@ mod search;
 mod space;
 mod writer;
 
-pub use chain::{Verified, renamed, verify};
-pub use health::Health;
-pub use log::{FLUSH_BYTES, FLUSH_EVERY, Lines, Log};
-pub use output::takes_lines;
-pub use search::{Tail, find};
-pub use writer::Purpose;
+pub use chain::{VerifyReport, latest_rotation, verify};
+pub use health::LogHealth;
+pub use log::{FLUSH_BYTES, FLUSH_INTERVAL, RecordBuffer, AuditLog};
+pub use output::check_file_type;
+pub use search::{LogTail, find};
+pub use writer::LogDescription;

@@ -3,24 +3,24 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
-use super::output::Output;
+use super::output::LogFile;
 
 /// The writer writes at once what waits for it, up to about this much.
-const WRITE_BYTES: usize = 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// Lines that the disk refuses are tried again this often.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a log is, for the messages about its troubles.
 #[derive(Debug, Clone, Copy)]
-pub struct Purpose {
+pub struct LogDescription {
     /// `the audit log`
     pub name: &'static str,
     /// What happens while it cannot be written: `new requests are refused until it can`.
-    pub while_it_fails: &'static str,
+    pub impact: &'static str,
 }
 
 /// What threads hand over.
-pub(super) enum Message {
+pub(super) enum WriterMessage {
     /// Whole lines.
     Lines(Vec<u8>),
     /// A thread waits until everything is written, and for the number of lines that could not be.
@@ -28,42 +28,42 @@ pub(super) enum Message {
 }
 
 /// Writes what threads hand over, until all of them are gone.
-pub(super) fn run(mut log: Output, purpose: Purpose, from_threads: &Receiver<Message>) {
+pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Receiver<WriterMessage>) {
     loop {
-        let message = from_threads.recv_timeout(RETRY);
-        let is_over = matches!(message, Err(RecvTimeoutError::Disconnected));
-        let waits = message.ok().and_then(|message| gather(&mut log, message, from_threads));
+        let message = receiver.recv_timeout(RETRY_INTERVAL);
+        let is_closed = matches!(message, Err(RecvTimeoutError::Disconnected));
+        let flush_request = message.ok().and_then(|message| coalesce(&mut log, message, receiver));
         if let Some(problem) = log.write() {
-            let Purpose { name, while_it_fails } = purpose;
+            let LogDescription { name, impact } = description;
             tracing::error!(
                 %problem,
-                "{name} cannot be written: {while_it_fails}; free space on its disk, or let this user write its folder"
+                "{name} cannot be written: {impact}; free space on its disk, or let this user write its folder"
             );
         }
-        if let Some(done) = waits {
+        if let Some(reply) = flush_request {
             // Fails when the thread waits no longer.
-            let _ = done.send(log.held());
+            let _ = reply.send(log.pending_lines());
         }
-        if is_over {
+        if is_closed {
             return;
         }
     }
 }
 
 /// Takes what waits in the queue, so that a flood of short messages costs few writes. Stops at a flush.
-fn gather(log: &mut Output, first: Message, more: &Receiver<Message>) -> Option<SyncSender<u64>> {
-    let (mut message, mut gathered) = (first, 0);
+fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterMessage>) -> Option<SyncSender<u64>> {
+    let (mut message, mut batch_len) = (first, 0);
     loop {
         match message {
-            Message::Flush(done) => return Some(done),
-            Message::Lines(lines) => {
-                gathered += lines.len();
-                log.hold(&lines);
+            WriterMessage::Flush(reply) => return Some(reply),
+            WriterMessage::Lines(lines) => {
+                batch_len += lines.len();
+                log.enqueue(&lines);
             }
         }
-        if gathered >= WRITE_BYTES {
+        if batch_len >= MAX_BATCH_BYTES {
             return None;
         }
-        message = more.try_recv().ok()?;
+        message = receiver.try_recv().ok()?;
     }
 }

@@ -4,61 +4,61 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_proto::broker::Question;
+use nova_proto::broker::BrokerRequest;
 use rustix::fs::fstat;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::{AskError, ask};
-use crate::causes::on_one_line;
+use super::{BrokerClientError, request_socket};
+use crate::causes::format_error_chain;
 use crate::sys::Socket;
 use crate::unix::UnixListener;
 
 /// How often the broker is asked whether the socket is still the same. A new broker has another one, and so has an app that removed it.
-const AGAIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Has `accept` serve the listener that `question` asks for, and each one that takes its place. Ends when it is dropped, and every `accept`
 /// with it.
 ///
 /// While there is no broker, callers find the socket that was given last.
-pub async fn keep_listening<A>(broker: &Path, question: &Question, accept: impl Fn(UnixListener) -> A)
+pub async fn serve_brokered_listener<A>(broker: &Path, request: &BrokerRequest, accept: impl Fn(UnixListener) -> A)
 where
     A: Future<Output = ()> + Send + 'static,
 {
-    let mut accepting = JoinSet::new();
-    let (mut now, mut former): (Option<(u64, AbortHandle)>, Option<AbortHandle>) = (None, None);
-    let mut is_in_trouble = false;
+    let mut tasks = JoinSet::new();
+    let (mut current, mut previous): (Option<(u64, AbortHandle)>, Option<AbortHandle>) = (None, None);
+    let mut is_failing = false;
     loop {
         // What waited in the queue of the former socket was taken up since.
-        if let Some(former) = former.take() {
-            former.abort();
+        if let Some(previous) = previous.take() {
+            previous.abort();
         }
-        while accepting.try_join_next().is_some() {}
-        match listener(broker, question).await {
-            Ok((number, _)) if now.as_ref().is_some_and(|(known, _)| *known == number) => is_in_trouble = false,
-            Ok((number, socket)) => {
-                let task = accepting.spawn(accept(socket));
-                former = now.replace((number, task)).map(|(_, task)| task);
-                is_in_trouble = false;
+        while tasks.try_join_next().is_some() {}
+        match request_listener(broker, request).await {
+            Ok((inode, _)) if current.as_ref().is_some_and(|(current_inode, _)| *current_inode == inode) => is_failing = false,
+            Ok((inode, socket)) => {
+                let task = tasks.spawn(accept(socket));
+                previous = current.replace((inode, task)).map(|(_, task)| task);
+                is_failing = false;
             }
-            Err(error) if !is_in_trouble => {
-                is_in_trouble = true;
-                let (pod, file, error) = (question.pod.as_str(), question.file.as_str(), on_one_line(&error));
+            Err(error) if !is_failing => {
+                is_failing = true;
+                let (pod, file, error) = (request.pod.as_str(), request.file.as_str(), format_error_chain(&error));
                 tracing::warn!(pod, file, error, "the app cannot call out on its socket; the broker is asked again");
             }
             Err(_) => {}
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The listener, with what tells it from another one.
-async fn listener(broker: &Path, question: &Question) -> Result<(u64, UnixListener), AskError> {
-    let given = ask(broker, question).await?;
-    register(given.into()).map_err(AskError::Unreachable)
+async fn request_listener(broker: &Path, request: &BrokerRequest) -> Result<(u64, UnixListener), BrokerClientError> {
+    let fd = request_socket(broker, request).await?;
+    register(fd.into()).map_err(BrokerClientError::Unreachable)
 }
 
-fn register(given: Socket) -> io::Result<(u64, UnixListener)> {
-    let number = fstat(&given)?.st_ino;
-    Ok((number, UnixListener::new(given)?))
+fn register(socket: Socket) -> io::Result<(u64, UnixListener)> {
+    let inode = fstat(&socket)?.st_ino;
+    Ok((inode, UnixListener::new(socket)?))
 }

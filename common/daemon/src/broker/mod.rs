@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use nova_proto::broker::{ANSWER_LEN, Question, Refusal, decode_answer};
+use nova_proto::broker::{RESPONSE_LEN, BrokerRequest, BrokerError, decode_response};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags,
     SocketType, connect, recvmsg, send, socket_with,
@@ -17,21 +17,21 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub use self::listener::keep_listening;
+pub use self::listener::serve_brokered_listener;
 use crate::peer;
 use crate::sys::Socket;
 
 /// How long an answer may take. A broker that is being replaced is back within it.
-const DEADLINE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two tries.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Why there is no socket.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum BrokerClientError {
     /// The broker says no.
     #[error("the broker refuses: {}", .0.as_str())]
-    Refused(Refusal),
+    Rejected(BrokerError),
     /// No broker has answered in time.
     #[error("the broker does not answer")]
     Unreachable(#[source] io::Error),
@@ -41,62 +41,62 @@ pub enum AskError {
 ///
 /// # Errors
 /// [`AskError`], after a second at most.
-pub async fn ask(socket: &Path, question: &Question) -> Result<OwnedFd, AskError> {
-    let end = Instant::now() + DEADLINE;
-    let mut last = io::Error::from(io::ErrorKind::TimedOut);
+pub async fn request_socket(socket: &Path, request: &BrokerRequest) -> Result<OwnedFd, BrokerClientError> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut last_error = io::Error::from(io::ErrorKind::TimedOut);
     loop {
-        match timeout_at(end, converse(socket, question)).await {
-            Ok(Ok(answer)) => return answer.map_err(AskError::Refused),
-            Ok(Err(error)) => last = error,
-            Err(_) => return Err(AskError::Unreachable(last)),
+        match timeout_at(deadline, exchange(socket, request)).await {
+            Ok(Ok(response)) => return response.map_err(BrokerClientError::Rejected),
+            Ok(Err(error)) => last_error = error,
+            Err(_) => return Err(BrokerClientError::Unreachable(last_error)),
         }
-        if Instant::now() + REST >= end {
-            return Err(AskError::Unreachable(last));
+        if Instant::now() + RETRY_DELAY >= deadline {
+            return Err(BrokerClientError::Unreachable(last_error));
         }
-        sleep(REST).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn converse(socket: &Path, question: &Question) -> io::Result<Result<OwnedFd, Refusal>> {
+async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<OwnedFd, BrokerError>> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     // The only socket of ours that has to accept a descriptor.
     let broker = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
     // A Unix socket connects at once or not at all.
     connect(&broker, &SocketAddrUnix::new(socket)?)?;
     let broker = Socket::from(broker);
-    let (server, own) = (peer::uid(&broker)?, nix::unistd::geteuid().as_raw());
-    if server != 0 && server != own {
-        let text = format!("{} is served by uid {server}, not by root; remove that socket", socket.display());
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
+    let (server_uid, own_uid) = (peer::uid(&broker)?, nix::unistd::geteuid().as_raw());
+    if server_uid != 0 && server_uid != own_uid {
+        let message = format!("{} is served by uid {server_uid}, not by root; remove that socket", socket.display());
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
-    send(&broker, &question.encode(), SendFlags::NOSIGNAL)?;
+    send(&broker, &request.encode(), SendFlags::NOSIGNAL)?;
     let broker = broker.register()?;
-    let answer = broker.async_io(Interest::READABLE, receive).await?;
+    let response = broker.async_io(Interest::READABLE, receive).await?;
     // The caller now holds the only descriptor in the queue as well, so closing cannot block.
     drop(OwnedFd::from(broker.into_inner()));
-    Ok(answer)
+    Ok(response)
 }
 
 /// Reads an answer and takes the descriptor that comes with it.
-fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, Refusal>> {
+fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, BrokerError>> {
     // One byte more than an answer has, so that a longer one is seen.
-    let mut answer = [0; ANSWER_LEN + 1];
+    let mut response = [0; RESPONSE_LEN + 1];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     // At the descriptor limit, a real read would close the app's connection on this thread. A peek leaves it queued.
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::PEEK;
-    let received = recvmsg(broker.as_fd(), &mut [IoSliceMut::new(&mut answer)], &mut control, flags)?;
+    let received = recvmsg(broker.as_fd(), &mut [IoSliceMut::new(&mut response)], &mut control, flags)?;
     if received.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let given = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut given) => given.next(),
+    let fd = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
         _ => None,
     });
-    let outcome = decode_answer(&answer[..received.bytes]).map_err(io::Error::other)?;
-    match (outcome, given) {
-        (Err(refusal), _) => Ok(Err(refusal)),
-        (Ok(()), Some(given)) => Ok(Ok(given)),
+    let outcome = decode_response(&response[..received.bytes]).map_err(io::Error::other)?;
+    match (outcome, fd) {
+        (Err(error), _) => Ok(Err(error)),
+        (Ok(()), Some(fd)) => Ok(Ok(fd)),
         (Ok(()), None) => Err(io::Error::new(io::ErrorKind::InvalidData, "the answer came without its descriptor")),
     }
 }
@@ -105,25 +105,25 @@ fn receive(broker: &Socket) -> io::Result<Result<OwnedFd, Refusal>> {
 mod tests {
     use std::os::unix::net::UnixListener;
 
-    use nova_proto::broker::What;
+    use nova_proto::broker::BrokerOperation;
     use nova_proto::ids::PodUid;
     use nova_proto::uds::SocketFile;
 
     use super::*;
 
     #[tokio::test]
-    async fn without_a_broker_the_answer_is_that_there_is_none() {
+    async fn reports_missing_broker_as_unreachable() {
         let dir = tempfile::tempdir().expect("a folder");
-        let question = Question {
-            what: What::Dial,
+        let request = BrokerRequest {
+            operation: BrokerOperation::Dial,
             pod: PodUid::new("pod-a").expect("a uid"),
             file: SocketFile::new("app.sock").expect("a name"),
         };
         let path = dir.path().join("broker.sock");
-        let asked = ask(&path, &question).await;
-        assert!(matches!(&asked, Err(AskError::Unreachable(error)) if error.kind() == io::ErrorKind::NotFound));
+        let result = request_socket(&path, &request).await;
+        assert!(matches!(&result, Err(BrokerClientError::Unreachable(error)) if error.kind() == io::ErrorKind::NotFound));
         // A socket of another kind is no broker either.
         let _other = UnixListener::bind(&path).expect("bound");
-        assert!(matches!(ask(&path, &question).await, Err(AskError::Unreachable(_))));
+        assert!(matches!(request_socket(&path, &request).await, Err(BrokerClientError::Unreachable(_))));
     }
 }

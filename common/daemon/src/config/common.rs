@@ -31,8 +31,8 @@ pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
     let uid = section.optional("uid", value::id(1..=u32::MAX - 1));
     let gid = section.optional("gid", value::id(1..=u32::MAX - 1));
     match (section.has("uid"), section.has("gid")) {
-        (true, false) => section.refuse("uid", "stands alone", "add gid, or remove uid to stay who started it"),
-        (false, true) => section.refuse("gid", "stands alone", "add uid, or remove gid to stay who started it"),
+        (true, false) => section.reject("uid", "stands alone", "add gid, or remove uid to stay who started it"),
+        (false, true) => section.reject("gid", "stands alone", "add uid, or remove gid to stay who started it"),
         _ => {}
     }
     uid.zip(gid)
@@ -42,7 +42,7 @@ pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
 pub fn admin_socket(document: &Document<'_>) -> Option<PathBuf> {
     let mut section = document.section("admin");
     let path = section.file("socket", "write the path of the socket, such as \"/run/nova/admin.sock\"");
-    let socket = path.and_then(|path| section.fits_socket("socket", path));
+    let socket = path.and_then(|path| section.check_socket_path("socket", path));
     section.finish();
     socket
 }

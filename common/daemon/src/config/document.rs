@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::value::{self, Mistake};
+use super::value::{self, InvalidValueError};
 use crate::files;
-use crate::report::{self, Problem, Report};
+use crate::report::{self, Diagnostic, Report};
 use crate::spelling::nearest;
 
 /// A configuration is a page of text; anything larger is the wrong file.
-const MAX_FILE: u64 = 1024 * 1024;
+const MAX_FILE_SIZE: u64 = 1024 * 1024;
 
 /// The text of a configuration file.
 ///
@@ -23,13 +23,13 @@ const MAX_FILE: u64 = 1024 * 1024;
 /// Why it cannot be read, as a mistake with a remedy.
 pub fn read(path: &Path) -> Result<String, Report> {
     let file = path.display().to_string();
-    let bytes = files::read(path, MAX_FILE).map_err(|error| {
+    let bytes = files::read(path, MAX_FILE_SIZE).map_err(|error| {
         let message = format!("cannot be read: {error}");
         let remedy = "give the path of a configuration that this user may read".to_owned();
-        let problem = Problem { file: file.clone(), line: 0, column: 0, subject: String::new(), message, remedy };
-        Report { problems: vec![problem] }
+        let diagnostic = Diagnostic { file: file.clone(), line: 0, column: 0, subject: String::new(), message, remedy };
+        Report { problems: vec![diagnostic] }
     })?;
-    report::text(&file, &bytes).map(str::to_owned)
+    report::decode_utf8(&file, &bytes).map(str::to_owned)
 }
 
 /// The whole file, and the mistakes found in it so far.
@@ -37,9 +37,9 @@ pub struct Document<'a> {
     file: &'a Path,
     text: &'a str,
     root: Spanned<DeTable<'a>>,
-    notes: RefCell<Vec<(usize, Problem)>>,
+    diagnostics: RefCell<Vec<(usize, Diagnostic)>>,
     /// Lines that are not TOML. What the parser made of them is a guess, so no further mistakes are reported there.
-    broken: BTreeSet<usize>,
+    invalid_lines: BTreeSet<usize>,
 }
 
 impl<'a> Document<'a> {
@@ -47,13 +47,13 @@ impl<'a> Document<'a> {
     #[must_use]
     pub fn new(text: &'a str, file: &'a Path) -> Self {
         let (root, errors) = DeTable::parse_recoverable(text);
-        let mut document = Self { file, text, root, notes: RefCell::default(), broken: BTreeSet::new() };
+        let mut document = Self { file, text, root, diagnostics: RefCell::default(), invalid_lines: BTreeSet::new() };
         for error in errors {
-            let at = error.span().map_or(0, |span| span.start);
-            let problem = format!("this is not valid TOML: {}", error.message().replace('\n', ", "));
-            document.note(at, "", Mistake::new(problem, "write key = value under a [section], texts in quotes"));
-            let (line, _) = document.place(at);
-            document.broken.insert(line);
+            let offset = error.span().map_or(0, |span| span.start);
+            let message = format!("this is not valid TOML: {}", error.message().replace('\n', ", "));
+            document.report(offset, "", InvalidValueError::new(message, "write key = value under a [section], texts in quotes"));
+            let (line, _) = document.line_and_column(offset);
+            document.invalid_lines.insert(line);
         }
         document
     }
@@ -62,7 +62,7 @@ impl<'a> Document<'a> {
     pub fn section<'d>(&'d self, name: &'static str) -> Section<'d> {
         let section = self.optional_section(name);
         if section.table.is_none() && !self.root.get_ref().contains_key(name) {
-            self.missing(0, name, &format!("add a section [{name}]"));
+            self.report_missing(0, name, &format!("add a section [{name}]"));
         }
         section
     }
@@ -70,15 +70,15 @@ impl<'a> Document<'a> {
     /// A section that may be left out.
     pub fn optional_section<'d>(&'d self, name: &'static str) -> Section<'d> {
         let entry = self.root.get_ref().get_key_value(name);
-        let at = entry.map_or(0..0, |(key, _)| key.span());
+        let span = entry.map_or(0..0, |(key, _)| key.span());
         let table = entry.and_then(|(_, value)| {
             let table = value.get_ref().as_table();
             if table.is_none() {
-                self.note(at.start, name, Mistake::new("must be a section", format!("write [{name}] on its own line")));
+                self.report(span.start, name, InvalidValueError::new("must be a section", format!("write [{name}] on its own line")));
             }
             table
         });
-        Section { document: self, name, at, table, seen: Vec::new() }
+        Section { document: self, name, span, table, known_keys: Vec::new() }
     }
 
     /// The tables of a list, each like a section.
@@ -86,15 +86,15 @@ impl<'a> Document<'a> {
         let Some((key, value)) = self.root.get_ref().get_key_value(name) else { return Vec::new() };
         let remedy = || format!("write [[{name}]] on a line of its own, and below it the keys of one entry");
         let Some(list) = value.get_ref().as_array() else {
-            self.note(key.span().start, name, Mistake::new("must be a list of tables", remedy()));
+            self.report(key.span().start, name, InvalidValueError::new("must be a list of tables", remedy()));
             return Vec::new();
         };
         let section = |item: &'d Spanned<DeValue<'d>>| {
             let table = item.get_ref().as_table();
             if table.is_none() {
-                self.note(item.span().start, name, Mistake::new("must be a list of tables", remedy()));
+                self.report(item.span().start, name, InvalidValueError::new("must be a list of tables", remedy()));
             }
-            Section { document: self, name, at: item.span(), table, seen: Vec::new() }
+            Section { document: self, name, span: item.span(), table, known_keys: Vec::new() }
         };
         list.iter().map(section).collect()
     }
@@ -107,10 +107,10 @@ impl<'a> Document<'a> {
     }
 
     /// Reports top-level names that are no section.
-    pub fn only_sections(&self, known: &[&str]) {
+    pub fn deny_unknown_sections(&self, known: &[&str]) {
         for (key, _) in self.root.get_ref() {
             if !known.contains(&key.get_ref().as_ref()) {
-                self.unknown(key.span().start, key.get_ref(), "section", known, key.get_ref());
+                self.report_unknown(key.span().start, key.get_ref(), "section", known, key.get_ref());
             }
         }
     }
@@ -120,39 +120,39 @@ impl<'a> Document<'a> {
     /// # Errors
     /// All of them, if there is any.
     pub fn finish(self) -> Result<(), Report> {
-        let mut notes = self.notes.into_inner();
-        notes.sort_by_key(|(at, _)| *at);
-        Report { problems: notes.into_iter().map(|(_, problem)| problem).collect() }.into_result()
+        let mut diagnostics = self.diagnostics.into_inner();
+        diagnostics.sort_by_key(|(offset, _)| *offset);
+        Report { problems: diagnostics.into_iter().map(|(_, diagnostic)| diagnostic).collect() }.into_result()
     }
 
-    fn note(&self, at: usize, key: &str, mistake: Mistake) {
-        let (line, column) = self.place(at);
-        if self.broken.contains(&line) {
+    fn report(&self, offset: usize, key: &str, error: InvalidValueError) {
+        let (line, column) = self.line_and_column(offset);
+        if self.invalid_lines.contains(&line) {
             return;
         }
-        let Mistake { problem: message, remedy } = mistake;
+        let InvalidValueError { message: message, remedy } = error;
         let file = self.file.display().to_string();
-        let problem = Problem { file, line, column, subject: key.to_owned(), message, remedy };
-        self.notes.borrow_mut().push((at, problem));
+        let diagnostic = Diagnostic { file, line, column, subject: key.to_owned(), message, remedy };
+        self.diagnostics.borrow_mut().push((offset, diagnostic));
     }
 
     /// In a file that is not valid TOML a missing key may only be hidden behind the broken line.
-    fn missing(&self, at: usize, key: &str, remedy: &str) {
-        if self.broken.is_empty() {
-            self.note(at, key, Mistake::new("is missing", remedy));
+    fn report_missing(&self, offset: usize, key: &str, remedy: &str) {
+        if self.invalid_lines.is_empty() {
+            self.report(offset, key, InvalidValueError::new("is missing", remedy));
         }
     }
 
-    fn unknown(&self, at: usize, key: &str, kind: &str, known: &[&str], word: &str) {
-        let remedy = match nearest(word, known) {
-            Some(best) => format!("did you mean {best}?"),
+    fn report_unknown(&self, offset: usize, key: &str, kind: &str, known: &[&str], unknown_name: &str) {
+        let remedy = match nearest(unknown_name, known) {
+            Some(suggestion) => format!("did you mean {suggestion}?"),
             None => format!("remove it; known here: {}", known.join(", ")),
         };
-        self.note(at, key, Mistake::new(format!("there is no such {kind}"), remedy));
+        self.report(offset, key, InvalidValueError::new(format!("there is no such {kind}"), remedy));
     }
 
-    fn place(&self, at: usize) -> (usize, usize) {
-        let before = self.text.get(..at).unwrap_or(self.text);
+    fn line_and_column(&self, offset: usize) -> (usize, usize) {
+        let before = self.text.get(..offset).unwrap_or(self.text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         let column = before.get(line_start..).unwrap_or_default().chars().count() + 1;
         (before.matches('\n').count() + 1, column)
@@ -163,15 +163,15 @@ impl<'a> Document<'a> {
 pub struct Section<'d> {
     document: &'d Document<'d>,
     name: &'static str,
-    at: Range<usize>,
+    span: Range<usize>,
     table: Option<&'d DeTable<'d>>,
-    seen: Vec<&'static str>,
+    known_keys: Vec<&'static str>,
 }
 
 impl<'d> Section<'d> {
     /// Whether the file has it.
     #[must_use]
-    pub fn is_there(&self) -> bool {
+    pub fn is_present(&self) -> bool {
         self.table.is_some()
     }
 
@@ -179,19 +179,19 @@ impl<'d> Section<'d> {
     pub fn required<T>(&mut self, key: &'static str, parse: impl Parse<T>, remedy: &str) -> Option<T> {
         if self.table.is_some() && self.find(key).is_none() {
             let name = format!("{}.{key}", self.name);
-            self.document.missing(self.at.start, &name, remedy);
+            self.document.report_missing(self.span.start, &name, remedy);
         }
         self.optional(key, parse)
     }
 
     /// A value that may be left out.
     pub fn optional<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Option<T> {
-        self.seen.push(key);
+        self.known_keys.push(key);
         let (_, value) = self.find(key)?;
         match parse(value.get_ref()) {
             Ok(parsed) => Some(parsed),
-            Err(mistake) => {
-                self.document.note(value.span().start, &format!("{}.{key}", self.name), mistake);
+            Err(error) => {
+                self.document.report(value.span().start, &format!("{}.{key}", self.name), error);
                 None
             }
         }
@@ -199,7 +199,7 @@ impl<'d> Section<'d> {
 
     /// A list whose items are parsed, and reported, one by one.
     pub fn list<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Vec<T> {
-        self.seen.push(key);
+        self.known_keys.push(key);
         let Some((_, value)) = self.find(key) else { return Vec::new() };
         let name = format!("{}.{key}", self.name);
         self.items(&name, value, &parse)
@@ -207,12 +207,12 @@ impl<'d> Section<'d> {
 
     /// A table of names, each with one value or a list of them.
     pub fn table_of_lists<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Vec<(String, Vec<T>)> {
-        self.seen.push(key);
+        self.known_keys.push(key);
         let Some((_, value)) = self.find(key) else { return Vec::new() };
         let name = format!("{}.{key}", self.name);
         let Some(table) = value.get_ref().as_table() else {
             let remedy = format!("write [{name}] and a line for each name");
-            self.document.note(value.span().start, &name, Mistake::new("must be a table", remedy));
+            self.document.report(value.span().start, &name, InvalidValueError::new("must be a table", remedy));
             return Vec::new();
         };
         let entry = |(key, value): (&Spanned<_>, &'d Spanned<DeValue<'d>>)| {
@@ -223,10 +223,10 @@ impl<'d> Section<'d> {
     }
 
     /// Reports a mistake about a key of this section, or about the section when the key is not there.
-    pub fn refuse(&self, key: &str, problem: impl Into<String>, remedy: impl Into<String>) {
-        let at = self.find(key).map_or(self.at.start, |(key, _)| key.span().start);
+    pub fn reject(&self, key: &str, message: impl Into<String>, remedy: impl Into<String>) {
+        let offset = self.find(key).map_or(self.span.start, |(key, _)| key.span().start);
         let name = if key.is_empty() { self.name.to_owned() } else { format!("{}.{key}", self.name) };
-        self.document.note(at, &name, Mistake::new(problem, remedy));
+        self.document.report(offset, &name, InvalidValueError::new(message, remedy));
     }
 
     /// Whether the section has a key, whatever its value.
@@ -237,15 +237,15 @@ impl<'d> Section<'d> {
 
     /// Lets keys pass that only make sense once another mistake is corrected.
     pub fn ignore(&mut self, keys: &[&'static str]) {
-        self.seen.extend(keys);
+        self.known_keys.extend(keys);
     }
 
     /// Refuses keys that mean nothing with the choice that was made.
-    pub fn only_with(&mut self, keys: &[&'static str], choice: &str) {
+    pub fn reject_without(&mut self, keys: &[&'static str], choice: &str) {
         for key in keys {
-            self.seen.push(key);
+            self.known_keys.push(key);
             if self.find(key).is_some() {
-                self.refuse(key, format!("has no meaning without {choice}"), format!("remove it, or set {choice}"));
+                self.reject(key, format!("has no meaning without {choice}"), format!("remove it, or set {choice}"));
             }
         }
     }
@@ -253,7 +253,7 @@ impl<'d> Section<'d> {
     /// A path, relative to the file's folder.
     #[must_use]
     pub fn path(&self, path: PathBuf) -> PathBuf {
-        self.document.file.parent().map_or(path.clone(), |folder| folder.join(path))
+        self.document.file.parent().map_or(path.clone(), |dir| dir.join(path))
     }
 
     /// The path of a file that must be named.
@@ -268,11 +268,11 @@ impl<'d> Section<'d> {
 
     /// `path`, if a Unix socket can have it.
     #[must_use]
-    pub fn fits_socket(&self, key: &str, path: PathBuf) -> Option<PathBuf> {
-        match value::fits_socket(&path) {
+    pub fn check_socket_path(&self, key: &str, path: PathBuf) -> Option<PathBuf> {
+        match value::check_socket_path(&path) {
             Ok(()) => Some(path),
-            Err(mistake) => {
-                self.refuse(key, mistake.problem, mistake.remedy);
+            Err(error) => {
+                self.reject(key, error.message, error.remedy);
                 None
             }
         }
@@ -281,10 +281,10 @@ impl<'d> Section<'d> {
     /// Reports the keys that nobody asked for.
     pub fn finish(self) {
         for (key, _) in self.table.into_iter().flatten() {
-            let word = key.get_ref().as_ref();
-            if !self.seen.contains(&word) {
-                let name = format!("{}.{word}", self.name);
-                self.document.unknown(key.span().start, &name, "key", &self.seen, word);
+            let key_name = key.get_ref().as_ref();
+            if !self.known_keys.contains(&key_name) {
+                let name = format!("{}.{key_name}", self.name);
+                self.document.report_unknown(key.span().start, &name, "key", &self.known_keys, key_name);
             }
         }
     }
@@ -300,23 +300,23 @@ impl<'d> Section<'d> {
             _ => single.iter().collect(),
         };
         let parse_one = |item: &Spanned<DeValue<'d>>| {
-            parse(item.get_ref()).map_err(|mistake| self.document.note(item.span().start, name, mistake)).ok()
+            parse(item.get_ref()).map_err(|error| self.document.report(item.span().start, name, error)).ok()
         };
         items.into_iter().filter_map(parse_one).collect()
     }
 }
 
 /// How one value becomes a typed one.
-pub trait Parse<T>: Fn(&DeValue<'_>) -> Result<T, Mistake> {}
+pub trait Parse<T>: Fn(&DeValue<'_>) -> Result<T, InvalidValueError> {}
 
-impl<T, F: Fn(&DeValue<'_>) -> Result<T, Mistake>> Parse<T> for F {}
+impl<T, F: Fn(&DeValue<'_>) -> Result<T, InvalidValueError>> Parse<T> for F {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_missing_names_itself_and_a_remedy() {
+    fn reports_path_of_missing_file() {
         let text = read(Path::new("/nonexistent/daemon.toml")).expect_err("no such file").to_string();
         assert!(text.starts_with("/nonexistent/daemon.toml: cannot be read"), "{text}");
     }

@@ -10,4 +10,4 @@ pub mod value;
 
 pub use common::{SandboxConfig, admin_socket, audit_file, run_as, sandbox};
 pub use document::{Document, Parse, Section, read};
-pub use value::Mistake;
+pub use value::InvalidValueError;

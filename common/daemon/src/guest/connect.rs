@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::sys::socket::{self as sockets, AddressFamily, SockFlag, SockType, VsockAddr};
 use nova_proto::framed::Channel;
-use nova_proto::hello::{Hello, Kind, Status};
+use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
 use nova_proto::link::MIN_GUEST_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,17 +18,17 @@ use crate::sys;
 use crate::unix::UnixStream;
 
 /// How long it may take to reach the relay.
-const DIAL_DEADLINE: Duration = Duration::from_secs(8);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long the relay may take to answer. It gives the app 20 s to accept.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(25);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Pause between two tries while the process has no descriptor or memory for a connection, or the muxer's queue is
 /// full. Either may be over in a moment, and the caller has its connection already.
-const REST: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Where a guest's relay is.
 #[derive(Debug, Clone)]
-pub struct Address {
+pub struct GuestAddress {
     /// How the guest is reached.
     pub transport: Transport,
     /// Port of its relay.
@@ -59,7 +59,7 @@ pub enum DialError {
     Transport(#[source] io::Error),
     /// The relay answered that the app does not take the connection.
     #[error("the relay answered {0:?}")]
-    Status(Status),
+    Status(HelloStatus),
     /// No answer in time.
     #[error("the guest did not answer in time")]
     Timeout,
@@ -69,39 +69,39 @@ pub enum DialError {
 ///
 /// # Errors
 /// [`DialError`], after at most 33 seconds.
-pub async fn open(to: &Address, token: BootToken, kind: Kind, target: String) -> Result<GuestStream, DialError> {
-    let reached = timeout(DIAL_DEADLINE, reach(to)).await.unwrap_or(Err(DialError::Timeout))?;
-    let framed = matches!(to.transport, Transport::Hybrid { half_close: false, .. });
+pub async fn open(address: &GuestAddress, token: BootToken, kind: HelloKind, target: String) -> Result<GuestStream, DialError> {
+    let stream = timeout(CONNECT_TIMEOUT, connect_with_retry(address)).await.unwrap_or(Err(DialError::Timeout))?;
+    let framed = matches!(address.transport, Transport::Hybrid { half_close: false, .. });
     let hello = Hello { kind, framed, token: token.0, target };
-    timeout(ANSWER_DEADLINE, ask(reached, &hello)).await.unwrap_or(Err(DialError::Timeout))
+    timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
 
 /// Whether no guest is behind an address: the VMM's socket is not there or nobody listens on it, or no VM has the CID.
 /// A VM that does not answer is there.
-pub async fn is_gone(address: &Address) -> bool {
+pub async fn is_gone(address: &GuestAddress) -> bool {
     use nix::libc::{ECONNREFUSED, ENODEV, ENOENT};
-    let signs: &[i32] = match address.transport {
+    let gone_errnos: &[i32] = match address.transport {
         Transport::Vsock(_) => &[ENODEV],
         Transport::Hybrid { .. } => &[ECONNREFUSED, ENOENT],
     };
-    connect(address).await.err().and_then(|error| error.raw_os_error()).is_some_and(|code| signs.contains(&code))
+    connect(address).await.err().and_then(|error| error.raw_os_error()).is_some_and(|code| gone_errnos.contains(&code))
 }
 
-async fn reach(to: &Address) -> Result<UnixStream, DialError> {
+async fn connect_with_retry(address: &GuestAddress) -> Result<UnixStream, DialError> {
     loop {
-        match connect(to).await {
-            Err(error) if sys::is_a_lack(&error) => tokio::time::sleep(REST).await,
-            connected => return connected.map_err(DialError::Transport),
+        match connect(address).await {
+            Err(error) if sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result.map_err(DialError::Transport),
         }
     }
 }
 
-async fn ask(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream, DialError> {
+async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream, DialError> {
     let bytes = hello.encode().map_err(|error| DialError::Transport(io::Error::other(error)))?;
     stream.write_all(&bytes).await.map_err(DialError::Transport)?;
     let status = stream.read_u8().await.map_err(DialError::Transport)?;
-    match Status::from_byte(status) {
-        Some(Status::Ok) => Ok(Channel::new(stream, hello.framed)),
+    match HelloStatus::from_byte(status) {
+        Some(HelloStatus::Ok) => Ok(Channel::new(stream, hello.framed)),
         Some(status) => Err(DialError::Status(status)),
         None => Err(DialError::Transport(io::Error::new(io::ErrorKind::InvalidData, "unknown status byte"))),
     }
@@ -111,21 +111,21 @@ async fn ask(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream, DialE
 ///
 /// # Errors
 /// When nobody is there, or the port belongs to the VM's own agents.
-pub async fn connect(to: &Address) -> io::Result<UnixStream> {
-    if to.port < MIN_GUEST_PORT {
-        let problem = "guest ports below 15000 belong to the VM's own agents";
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
+pub async fn connect(address: &GuestAddress) -> io::Result<UnixStream> {
+    if address.port < MIN_GUEST_PORT {
+        let message = "guest ports below 15000 belong to the VM's own agents";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
-    match &to.transport {
-        Transport::Vsock(cid) => connect_vsock(*cid, to.port).await,
-        Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, to.port).await,
+    match &address.transport {
+        Transport::Vsock(cid) => connect_vsock(*cid, address.port).await,
+        Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, address.port).await,
     }
 }
 
 async fn connect_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket = sockets::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
-    sys::bound_vsock_buffer(&socket, super::VSOCK_BUFFER)?;
+    sys::set_vsock_buffer_size(&socket, super::VSOCK_BUFFER_SIZE)?;
     match sockets::connect(socket.as_raw_fd(), &VsockAddr::new(cid, port)) {
         Ok(()) | Err(nix::errno::Errno::EINPROGRESS) => {}
         Err(error) => return Err(error.into()),

@@ -17,21 +17,21 @@ use crate::unix::UnixListener;
 const BACKLOG: i32 = 4096;
 
 /// The hybrid listener of one VM: `<socket>_<port>`. The path says which guest calls.
-pub struct Listener {
+pub struct HybridListener {
     socket: UnixListener,
     path: PathBuf,
     vmm_uid: u32,
 }
 
 /// What [`Listener::accept`] saw.
-pub enum Accepted {
+pub enum AcceptOutcome {
     /// A connection of the VM.
     Guest(GuestSocket),
     /// Somebody other than the VM's own VMM connected; the connection is closed.
     WrongPeer,
 }
 
-impl Listener {
+impl HybridListener {
     /// Binds `<vm socket>_<port>`, replacing a socket that a former process left.
     ///
     /// # Errors
@@ -44,7 +44,7 @@ impl Listener {
         let socket = socket2::Socket::from(unix_socket(rustix::net::SocketType::STREAM)?);
         socket.bind(&socket2::SockAddr::unix(&path)?)?;
         if vmm_uid != 0 && vmm_uid != nix::unistd::geteuid().as_raw() {
-            let_others_connect(&path)?;
+            make_world_connectable(&path)?;
         }
         socket.listen(BACKLOG)?;
         Ok(Self { socket: UnixListener::new(OwnedFd::from(socket).into())?, path, vmm_uid })
@@ -60,29 +60,29 @@ impl Listener {
     ///
     /// # Errors
     /// Those of `accept`; the caller backs off on a lack of descriptors.
-    pub async fn accept(&self) -> io::Result<Accepted> {
+    pub async fn accept(&self) -> io::Result<AcceptOutcome> {
         let stream = self.socket.accept_socket().await?;
         if peer::uid(&stream)? != self.vmm_uid {
-            return Ok(Accepted::WrongPeer);
+            return Ok(AcceptOutcome::WrongPeer);
         }
-        Ok(Accepted::Guest(stream))
+        Ok(AcceptOutcome::Guest(stream))
     }
 }
 
 /// The VMM has a user of its own, and no group with us. Who gets here is for the folder to say, and who connects is looked at. The VMM may
 /// write the folder, so the mode is set through a handle that cannot be a link of its making.
-fn let_others_connect(path: &Path) -> io::Result<()> {
+fn make_world_connectable(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
-    let made = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    if !made.metadata()?.file_type().is_socket() {
+    let file = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    if !file.metadata()?.file_type().is_socket() {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
             "somebody has put another file in the socket's place",
         ));
     }
-    let handle = format!("/proc/self/fd/{}", made.as_raw_fd());
-    std::fs::set_permissions(handle, std::fs::Permissions::from_mode(0o666))
+    let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    std::fs::set_permissions(proc_path, std::fs::Permissions::from_mode(0o666))
 }
 
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
@@ -108,7 +108,7 @@ impl VsockListener {
     pub fn bind(port: u32) -> io::Result<Self> {
         let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
         let socket = socket::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
-        crate::sys::bound_vsock_buffer(&socket, super::VSOCK_BUFFER)?;
+        crate::sys::set_vsock_buffer_size(&socket, super::VSOCK_BUFFER_SIZE)?;
         socket::bind(socket.as_raw_fd(), &VsockAddr::new(nix::libc::VMADDR_CID_ANY, port))?;
         socket::listen(&socket, Backlog::new(BACKLOG)?)?;
         Ok(Self { socket: crate::sys::register(socket)? })

@@ -15,14 +15,14 @@ use nova_proto::framed::Channel;
 use crate::sys::Socket;
 use crate::unix::UnixStream;
 
-pub use connect::{Address, DialError, Transport, connect, is_gone, open};
-pub use hello::{HelloFailure, receive};
-pub use listen::{Accepted, Listener, VsockListener};
-pub use strangers::Strangers;
+pub use connect::{GuestAddress, DialError, Transport, connect, is_gone, open};
+pub use hello::{ReceiveHelloError, receive};
+pub use listen::{AcceptOutcome, HybridListener, VsockListener};
+pub use strangers::UnknownGuests;
 
 /// Most bytes that the kernel keeps of an AF_VSOCK connection that nobody reads: one read of the copy. The kernel's own
 /// default is four times that, which ten thousand silent guests could make 2.5 GiB of.
-const VSOCK_BUFFER: u64 = 64 * 1024;
+const VSOCK_BUFFER_SIZE: u64 = 64 * 1024;
 
 /// A guest connection as it is handed to a data-plane thread: connected, not registered with any runtime.
 pub type GuestSocket = Socket;

@@ -6,25 +6,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::metrics::Sheet;
-use crate::part::Part;
+use crate::metrics::MetricsSnapshot;
+use crate::part::Component;
 
 /// Between two lines about one guest, which can dial without end.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What is known of them: the CID that the host's kernel says.
 #[derive(Debug, Default)]
-pub struct Strangers {
+pub struct UnknownGuests {
     closed: AtomicU64,
     /// When a line was written about each. Only VMs of this machine have a CID, so there are few.
-    told: Mutex<HashMap<u32, Instant>>,
+    last_logged: Mutex<HashMap<u32, Instant>>,
 }
 
-impl Strangers {
+impl UnknownGuests {
     /// Notes that a connection is closed because no endpoint has its CID.
-    pub fn note(&self, cid: u32) {
+    pub fn record(&self, cid: u32) {
         self.closed.fetch_add(1, Ordering::Relaxed);
-        if self.is_news(cid, Instant::now()) {
+        if self.should_log(cid, Instant::now()) {
             tracing::warn!(
                 cid,
                 "a guest has a CID that no endpoint has: its connections are closed; give the endpoint of its pod this CID, or stop the VM"
@@ -32,28 +32,28 @@ impl Strangers {
         }
     }
 
-    fn is_news(&self, cid: u32, now: Instant) -> bool {
+    fn should_log(&self, cid: u32, now: Instant) -> bool {
         // Each change is one call on the map: a panic elsewhere leaves it whole.
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| now.duration_since(*at) < QUIET);
-        match told.entry(cid) {
+        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        last_logged.retain(|_, time| now.duration_since(*time) < LOG_INTERVAL);
+        match last_logged.entry(cid) {
             Entry::Occupied(_) => false,
-            Entry::Vacant(new) => {
-                new.insert(now);
+            Entry::Vacant(entry) => {
+                entry.insert(now);
                 true
             }
         }
     }
 }
 
-impl Part for Strangers {
+impl Component for UnknownGuests {
     fn name(&self) -> String {
         "guests without an endpoint".to_owned()
     }
 
-    fn measure(&self, sheet: &mut Sheet) {
+    fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         let help = "Connections over AF_VSOCK that were closed because no endpoint has their CID.";
-        sheet.counter("nova_unknown_guest_connections_total", help, &[], self.closed.load(Ordering::Relaxed));
+        metrics.counter("nova_unknown_guest_connections_total", help, &[], self.closed.load(Ordering::Relaxed));
     }
 }
 
@@ -62,11 +62,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_unknown_guest_is_told_of_once_a_minute_and_every_connection_counts() {
-        let (strangers, now) = (Strangers::default(), Instant::now());
-        let news = [(7, now), (7, now), (8, now), (7, now + QUIET)].map(|(cid, at)| strangers.is_news(cid, at));
-        assert_eq!(news, [true, false, true, true]);
-        (0..3).for_each(|_| strangers.note(9));
-        assert_eq!(strangers.closed.load(Ordering::Relaxed), 3);
+    fn rate_limits_logs_but_counts_all() {
+        let (guests, now) = (UnknownGuests::default(), Instant::now());
+        let logged = [(7, now), (7, now), (8, now), (7, now + LOG_INTERVAL)].map(|(cid, time)| guests.should_log(cid, time));
+        assert_eq!(logged, [true, false, true, true]);
+        (0..3).for_each(|_| guests.record(9));
+        assert_eq!(guests.closed.load(Ordering::Relaxed), 3);
     }
 }

@@ -23,7 +23,7 @@ use landlock::{
 use nix::unistd::{AccessFlags, access};
 
 use crate::config::SandboxConfig;
-use crate::part::Part;
+use crate::part::Component;
 use crate::privileges::{self, PrivilegeError};
 
 type Rights = BitFlags<AccessFs>;
@@ -112,7 +112,7 @@ impl Sandbox {
 
     /// Allows writing a log, creating it again after rotation, and reading the rotated files.
     pub fn log(&mut self, file: &Path) {
-        if fs::metadata(file).is_ok_and(|found| found.file_type().is_char_device()) {
+        if fs::metadata(file).is_ok_and(|metadata| metadata.file_type().is_char_device()) {
             return self.rules.push((file.to_owned(), LOG));
         }
         self.watched.insert(parent(file).to_owned());
@@ -205,9 +205,9 @@ impl Sandbox {
 ///
 /// Links that leave their directory or stand in `/`, such as `/var/run` and `/lib`, are the system's and do not change.
 fn release_directory(link: &Path) -> Option<PathBuf> {
-    let home = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
+    let link_dir = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
     let releases = link.canonicalize().ok()?.parent()?.to_owned();
-    (home.parent().is_some() && releases.starts_with(home)).then_some(releases)
+    (link_dir.parent().is_some() && releases.starts_with(link_dir)).then_some(releases)
 }
 
 fn parent(path: &Path) -> &Path {
@@ -223,7 +223,7 @@ pub struct Confinement {
     watched: BTreeSet<PathBuf>,
 }
 
-impl Part for Confinement {
+impl Component for Confinement {
     fn name(&self) -> String {
         "sandbox".to_owned()
     }

@@ -35,7 +35,7 @@ fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(
     })
 }
 
-fn put(file: &Path, text: &str) {
+fn write_atomically(file: &Path, text: &str) {
     fs::create_dir_all(parent(file)).expect("created");
     fs::write(file.with_extension("new"), text).expect("written");
     fs::rename(file.with_extension("new"), file).expect("renamed");
@@ -46,7 +46,7 @@ fn relink(link: &Path, target: &str) {
     fs::rename(link.with_file_name("next"), link).expect("renamed");
 }
 
-fn is_refused<T>(result: io::Result<T>) -> bool {
+fn is_permission_denied<T>(result: io::Result<T>) -> bool {
     result.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
@@ -71,7 +71,7 @@ fn denies_unrelated_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let [keys, log, other] = ["etc/keys", "log/audit", "other/secret"].map(|name| dir.path().join(name));
     for file in [&keys, &log, &other] {
-        put(file, "text");
+        write_atomically(file, "text");
     }
     let mut sandbox = sandbox();
     sandbox.read(&keys);
@@ -79,9 +79,9 @@ fn denies_unrelated_files() {
     sandbox.resolve("[::1]");
     let attempts = |_| {
         assert_eq!(fs::read(&keys).expect("readable"), b"text");
-        assert!(is_refused(fs::read(&other)) && is_refused(fs::read("/etc/passwd")));
-        assert!(is_refused(fs::write(&keys, "forged")));
-        assert!(is_refused(fs::remove_file(&log)));
+        assert!(is_permission_denied(fs::read(&other)) && is_permission_denied(fs::read("/etc/passwd")));
+        assert!(is_permission_denied(fs::write(&keys, "forged")));
+        assert!(is_permission_denied(fs::remove_file(&log)));
     };
     confined(sandbox, || (), attempts);
 }
@@ -89,30 +89,30 @@ fn denies_unrelated_files() {
 #[test]
 fn follows_replaced_files() {
     let dir = tempfile::tempdir().expect("a directory");
-    let at = |name: &str| dir.path().join(name);
+    let path_of = |name: &str| dir.path().join(name);
     let publish = |version: &str| {
-        put(&at("plain/key"), version);
-        put(&at(&format!("secret/..{version}/key")), version);
-        relink(&at("secret/..data"), &format!("..{version}"));
-        put(&at(&format!("app/releases/{version}/key")), version);
-        relink(&at("app/current"), &format!("releases/{version}"));
-        put(&at(&format!("archive/key{version}")), version);
-        relink(&at("live/key"), &format!("../archive/key{version}"));
+        write_atomically(&path_of("plain/key"), version);
+        write_atomically(&path_of(&format!("secret/..{version}/key")), version);
+        relink(&path_of("secret/..data"), &format!("..{version}"));
+        write_atomically(&path_of(&format!("app/releases/{version}/key")), version);
+        relink(&path_of("app/current"), &format!("releases/{version}"));
+        write_atomically(&path_of(&format!("archive/key{version}")), version);
+        relink(&path_of("live/key"), &format!("../archive/key{version}"));
     };
     for name in ["live", "late"] {
-        fs::create_dir(at(name)).expect("created");
+        fs::create_dir(path_of(name)).expect("created");
     }
     publish("1");
-    symlink("..data/key", at("secret/key")).expect("linked");
-    let files = ["plain/key", "secret/key", "app/current/key", "live/key", "late/new/key"].map(at);
+    symlink("..data/key", path_of("secret/key")).expect("linked");
+    let files = ["plain/key", "secret/key", "app/current/key", "live/key", "late/new/key"].map(path_of);
     for (index, file) in files.iter().enumerate() {
         let mut sandbox = sandbox();
         sandbox.read(file);
         let version = format!("v{index}");
         let change = || {
             publish(&version);
-            if file.starts_with(at("late")) {
-                put(file, &version);
+            if file.starts_with(path_of("late")) {
+                write_atomically(file, &version);
             }
         };
         assert_eq!(confined(sandbox, change, |_| fs::read_to_string(file).ok()), Some(version.clone()), "{file:?}");
@@ -121,14 +121,14 @@ fn follows_replaced_files() {
 
 #[test]
 #[ignore = "kernel: needs Landlock"]
-fn warns_about_a_path_that_left_the_sandbox() {
+fn warns_when_path_leaves_sandbox() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("etc/keys");
-    put(&file, "old");
+    write_atomically(&file, "old");
     let mut sandbox = sandbox();
     sandbox.read(&file);
     let change = || {
-        put(&dir.path().join("other/keys"), "new");
+        write_atomically(&dir.path().join("other/keys"), "new");
         relink(&file, "../other/keys");
     };
     let warnings = confined(sandbox, change, |confinement| confinement.warnings(SystemTime::now()));
@@ -157,7 +157,7 @@ fn allowlist_has_no_unknown_names() {
 }
 
 #[test]
-fn refuses_root_unless_allowed() {
+fn rejects_root_unless_allowed() {
     let config = |allow_root| SandboxConfig { allow_root, allow_no_landlock: true, read: Vec::new() };
     assert!(matches!(check(&config(false), 0), Err(SandboxError::Root)));
     assert!(check(&config(false), 990).is_ok() && check(&config(true), 0).is_ok());

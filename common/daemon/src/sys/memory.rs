@@ -11,7 +11,7 @@ use zeroize::Zeroize;
 /// Secret bytes. There is no `Debug`, `Display`, `Clone` or comparison: nothing can show them by accident.
 pub struct SecretBytes {
     pages: NonNull<u8>,
-    mapped: usize,
+    mapped_len: usize,
     len: usize,
     locked: bool,
 }
@@ -28,12 +28,12 @@ impl SecretBytes {
     /// When the kernel has no memory.
     pub fn new(bytes: &[u8]) -> io::Result<Self> {
         // The kernel rounds up to whole pages, here and below.
-        let mapped = bytes.len().max(1);
+        let mapped_len = bytes.len().max(1);
         // SAFETY: an anonymous private mapping at an address of the kernel's choice touches no other memory.
         let pages = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
-                mapped,
+                mapped_len,
                 libc::PROT_READ | libc::PROT_WRITE,
                 libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
                 -1,
@@ -47,12 +47,12 @@ impl SecretBytes {
         // SAFETY: both calls name exactly the mapping that was just made. The kernel may refuse either, which loses the
         // protection and nothing else.
         let locked = unsafe {
-            libc::madvise(pages.as_ptr().cast(), mapped, libc::MADV_DONTDUMP);
-            libc::mlock(pages.as_ptr().cast(), mapped) == 0
+            libc::madvise(pages.as_ptr().cast(), mapped_len, libc::MADV_DONTDUMP);
+            libc::mlock(pages.as_ptr().cast(), mapped_len) == 0
         };
         // SAFETY: the mapping is writable, at least as long as `bytes`, and new, so the two do not overlap.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), pages.as_ptr(), bytes.len()) };
-        Ok(Self { pages, mapped, len: bytes.len(), locked })
+        Ok(Self { pages, mapped_len, len: bytes.len(), locked })
     }
 
     /// Whether the pages stay out of swap.
@@ -76,8 +76,8 @@ impl Drop for SecretBytes {
         // SAFETY: `&mut self` is the only reference, so nobody reads the mapping; it is `mapped` bytes long, and was made by
         // `new` and given back nowhere else.
         unsafe {
-            std::slice::from_raw_parts_mut(self.pages.as_ptr(), self.mapped).zeroize();
-            libc::munmap(self.pages.as_ptr().cast(), self.mapped);
+            std::slice::from_raw_parts_mut(self.pages.as_ptr(), self.mapped_len).zeroize();
+            libc::munmap(self.pages.as_ptr().cast(), self.mapped_len);
         }
     }
 }
@@ -87,24 +87,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_in_pages_that_no_core_file_has() {
+    fn excludes_pages_from_core_dumps() {
         let secret = SecretBytes::new(b"hunter2").expect("memory");
         assert_eq!(&*secret, b"hunter2");
         let maps = std::fs::read_to_string("/proc/self/smaps").expect("readable");
         // Neighbours with the same flags are shown as one, so the range may start below.
-        let at = secret.pages.as_ptr() as usize;
-        let holds = |line: &str| {
+        let address = secret.pages.as_ptr() as usize;
+        let contains_address = |line: &str| {
             let range = line.split(' ').next().and_then(|range| range.split_once('-'));
             let parse = |text: &str| usize::from_str_radix(text, 16).ok();
-            range.and_then(|(from, to)| Some(parse(from)? <= at && at < parse(to)?)).unwrap_or(false)
+            range.and_then(|(start, end)| Some(parse(start)? <= address && address < parse(end)?)).unwrap_or(false)
         };
-        let flags = maps.lines().skip_while(|line| !holds(line)).find(|line| line.starts_with("VmFlags:"));
+        let flags = maps.lines().skip_while(|line| !contains_address(line)).find(|line| line.starts_with("VmFlags:"));
         assert!(flags.is_some_and(|flags| flags.contains(" dd")), "{flags:?}");
         assert!(!secret.is_locked() || flags.is_some_and(|flags| flags.contains(" lo")), "{flags:?}");
     }
 
     #[test]
-    fn a_secret_may_be_empty_or_longer_than_a_page() {
+    fn stores_empty_and_multi_page_secrets() {
         for len in [0, 1, 4096, 4097, 20_000] {
             let bytes: Vec<u8> = (0..len).map(|n| u8::try_from(n % 251).expect("small")).collect();
             assert_eq!(&*SecretBytes::new(&bytes).expect("memory"), bytes.as_slice());

@@ -32,7 +32,7 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
 /// Whether a connect failed because something is used up that may be free again in a moment: descriptors, memory, or
 /// room in the queue of a Unix socket. Such a failure says nothing about the other side.
 #[must_use]
-pub fn is_a_lack(error: &io::Error) -> bool {
+pub fn is_resource_exhausted(error: &io::Error) -> bool {
     use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
 }
@@ -55,7 +55,7 @@ pub fn accept_nonblocking(listener: impl AsFd) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// Those of setsockopt(2).
-pub fn bound_vsock_buffer(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
+pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     use std::os::fd::AsRawFd;
 
     use nix::libc;
@@ -76,7 +76,7 @@ pub fn bound_vsock_buffer(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
 
 /// How much of what was written to a TCP connection its other end has not acknowledged yet.
 #[must_use]
-pub fn undelivered(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
+pub fn unacked_bytes(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
     use std::os::fd::AsRawFd;
 
     use nix::libc;
@@ -99,7 +99,7 @@ pub fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
 /// Lets the allocator give memory back to the kernel as soon as what needed it is gone. Left alone, glibc raises the size from which it
 /// does so with the first large buffer that is freed, to 64 MiB: what many slow readers once needed stays for good. Call it before
 /// threads start.
-pub fn give_memory_back() {
+pub fn pin_trim_threshold() {
     #[cfg(target_env = "gnu")]
     {
         use nix::libc;

@@ -19,15 +19,15 @@ impl Authority {
     /// When the host or the port is not in its strict form.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
-            let (inside, after) = rest.split_once(']').ok_or(HostError::Brackets)?;
-            if !inside.contains(':') {
+            let (bracketed, after) = rest.split_once(']').ok_or(HostError::Brackets)?;
+            if !bracketed.contains(':') {
                 return Err(HostError::Brackets);
             }
             let port = match after {
                 "" => None,
                 _ => Some(after.strip_prefix(':').ok_or(HostError::Brackets)?),
             };
-            (inside, port)
+            (bracketed, port)
         } else {
             match text.split_once(':') {
                 Some((_, port)) if port.contains(':') => return Err(HostError::Brackets),
@@ -40,7 +40,7 @@ impl Authority {
 
     /// Of both.
     #[must_use]
-    pub fn of(host: &Host, port: u16) -> Self {
+    pub fn new(host: &Host, port: u16) -> Self {
         Self { host: host.clone(), port: Some(port) }
     }
 
@@ -78,8 +78,8 @@ impl fmt::Display for Authority {
 /// # Errors
 /// [`HostError::Port`] for everything else.
 pub fn parse_port(text: &str) -> Result<u16, HostError> {
-    let plain = (1..=5).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !plain || text.starts_with('0') {
+    let is_numeric = (1..=5).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_numeric || text.starts_with('0') {
         return Err(HostError::Port);
     }
     text.parse().map_err(|_| HostError::Port)
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn authorities_have_strict_ports_and_brackets() {
+    fn parses_ports_and_brackets_strictly() {
         for bad in [
             "a:",
             "a:0",

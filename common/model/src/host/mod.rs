@@ -16,7 +16,7 @@ use serde::{Serialize, Serializer};
 use thiserror::Error;
 
 /// Longest DNS name in text form.
-pub const MAX_HOST: usize = 253;
+pub const MAX_HOST_LEN: usize = 253;
 
 /// Names that reach the machine itself or a cloud's metadata service. No rule may name them.
 const SPECIAL_NAMES: [&str; 8] = [
@@ -119,13 +119,13 @@ impl Host {
         &self.text
     }
 
-    pub fn text(&self) -> &Arc<str> {
+    pub fn as_arc_str(&self) -> &Arc<str> {
         &self.text
     }
 
     /// The same, shared.
     #[must_use]
-    pub fn shared(&self) -> Arc<str> {
+    pub fn to_arc_str(&self) -> Arc<str> {
         Arc::clone(&self.text)
     }
 
@@ -143,7 +143,7 @@ impl Host {
 
     /// Whether a wildcard for this domain would cover such a name.
     #[must_use]
-    pub fn has_special_name_below(&self) -> bool {
+    pub fn is_parent_of_special_name(&self) -> bool {
         SPECIAL_NAMES.iter().any(|name| name.strip_suffix(&*self.text).is_some_and(|rest| rest.ends_with('.')))
     }
 }
@@ -176,7 +176,7 @@ impl std::str::FromStr for Host {
 }
 
 fn check_name(name: &str) -> Result<(), HostError> {
-    if name.len() > MAX_HOST {
+    if name.len() > MAX_HOST_LEN {
         return Err(HostError::TooLong);
     }
     for label in name.split('.') {
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_with_two_readings_are_refused() {
+    fn rejects_invalid_or_ambiguous_hosts() {
         for bad in [
             "",
             ".",
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn one_spelling_is_left() {
+    fn canonicalizes_hosts() {
         for (text, want) in [
             ("API.Stripe.Com.", "api.stripe.com"),
             ("service-a.t.nova", "service-a.t.nova"),

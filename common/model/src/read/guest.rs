@@ -4,41 +4,41 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nova_proto::uds::SocketFile;
 
-use crate::env::secret_in_variable;
-use crate::port::socket_file;
+use crate::env::check_variable;
+use crate::port::parse_socket_file;
 use crate::yaml::{Map, Reader};
 use crate::{Backend, Launch};
 
 pub(super) fn backend(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Backend> {
     let node = map.get("backend")?;
     let map = reader.map(node, "backend", &["vsock_cid", "hybrid", "uds"])?;
-    let number = |reader: &mut Reader<'_>, node, name: &str| {
+    let read_u32 = |reader: &mut Reader<'_>, node, name: &str| {
         u32::try_from(reader.number(node, name, 0..=u64::from(u32::MAX))?).ok()
     };
     match (map.get("vsock_cid"), map.get("hybrid"), map.get("uds")) {
         (Some(node), None, None) => {
-            let backend = Backend::vsock(number(reader, node, "vsock_cid")?);
-            backend.map_err(|problem| reader.fail(node.at, problem, "use the CID of the guest")).ok()
+            let backend = Backend::vsock(read_u32(reader, node, "vsock_cid")?);
+            backend.map_err(|message| reader.fail(node.position, message, "use the CID of the guest")).ok()
         }
         (None, None, Some(node)) => {
             let map = reader.map(node, "uds", &["file"])?;
-            let file = reader.need(&map, "file", "app.sock")?;
-            let file = reader.parsed(file, "file", "write the name of a socket file, without a path", SocketFile::new);
+            let file = reader.require(&map, "file", "app.sock")?;
+            let file = reader.parse_with(file, "file", "write the name of a socket file, without a path", SocketFile::new);
             Some(Backend::Uds { file: file? })
         }
         (None, Some(node), None) => {
             let map = reader.map(node, "hybrid", &["file", "half_close", "vmm_uid", "vmm_gid"])?;
-            let file = reader.need(&map, "file", "v.sock").and_then(|node| {
-                reader.parsed(node, "file", "write the name of a socket file, without a path", socket_file)
+            let file = reader.require(&map, "file", "v.sock").and_then(|node| {
+                reader.parse_with(node, "file", "write the name of a socket file, without a path", parse_socket_file)
             });
             let half_close = map.get("half_close").and_then(|node| reader.flag(node, "half_close")).unwrap_or(false);
-            let vmm_uid = map.get("vmm_uid").and_then(|node| number(reader, node, "vmm_uid"));
+            let vmm_uid = map.get("vmm_uid").and_then(|node| read_u32(reader, node, "vmm_uid"));
             // The group is for whoever makes the directory; the supervisor checks the user.
-            let _vmm_gid = map.get("vmm_gid").and_then(|node| number(reader, node, "vmm_gid"));
+            let _vmm_gid = map.get("vmm_gid").and_then(|node| read_u32(reader, node, "vmm_gid"));
             Some(Backend::Hybrid { file: file?, vmm_uid, half_close })
         }
         _ => {
-            reader.fail(map.at, "backend must have exactly one kind", "write one of vsock_cid, hybrid, uds");
+            reader.fail(map.position, "backend must have exactly one kind", "write one of vsock_cid, hybrid, uds");
             None
         }
     }
@@ -60,10 +60,10 @@ pub(super) fn launch(reader: &mut Reader<'_>, map: &Map<'_>, credentials: Option
     let memory = map.get("memory_mib").and_then(|node| reader.number(node, "memory_mib", 64..=1_048_576));
     let mut env = BTreeMap::new();
     if let Some(map) = map.get("env").and_then(|node| reader.any_map(node, "env")) {
-        for (name, at, value) in map.iter() {
+        for (name, position, value) in map.iter() {
             if let Some(text) = reader.text(value, "the variable", 4096) {
-                if let Some(mistake) = secret_in_variable(name, text, credentials) {
-                    reader.fail(at, mistake.problem, mistake.remedy);
+                if let Some(diagnostic) = check_variable(name, text, credentials) {
+                    reader.fail(position, diagnostic.message, diagnostic.remedy);
                 }
                 env.insert(name.to_owned(), text.to_owned());
             }
@@ -83,7 +83,7 @@ fn check_runtime(reader: &mut Reader<'_>, map: &Map<'_>) -> bool {
         && reader.flag(node, "identity_front") == Some(true)
     {
         let remedy = "remove it: the supervisor terminates TLS for the workload and asks the policy";
-        reader.fail(node.at, "identity_front does not go with nova-runtime", remedy);
+        reader.fail(node.position, "identity_front does not go with nova-runtime", remedy);
     }
     is_container.unwrap_or(false)
 }

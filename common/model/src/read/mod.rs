@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::{BootToken, ImageDigest, PodUid, SpiffeId, TenantId, WorkloadId};
 use serde_json::Value as Scalar;
 
-use super::endpoint::{self, DRAIN_TIMEOUT, DRAIN_TIMEOUT_MS, MAX_CREDENTIALS, MAX_DEPENDENCIES};
-use super::workload::{spiffe_id, workload_id};
+use super::endpoint::{self, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, MAX_CREDENTIALS, MAX_DEPENDENCIES};
+use super::workload::{spiffe_id, parse_workload_id};
 use super::{Backend, Dependency, Endpoint, Limits, Placement, State, Workload};
 use crate::host::Host;
 use crate::yaml::{Map, Node, Reader};
@@ -51,7 +51,7 @@ pub(super) fn placement(reader: &mut Reader<'_>, node: &Node, trust_domain: &str
     let map = reader.map(node, "the endpoint", &KEYS)?;
     let backend = guest::backend(reader, &map);
     let has_guest = !matches!(backend, Some(Backend::Uds { .. }));
-    let mut endpoint = endpoint(reader, &map, trust_domain, has_guest);
+    let mut endpoint = read_endpoint(reader, &map, trust_domain, has_guest);
     let isolation = [("shared", false), ("dedicated", true)];
     let dedicated = map.get("isolation").and_then(|node| reader.choice(node, "isolation", &isolation));
     let launch = guest::launch(reader, &map, endpoint.as_ref().map(|endpoint| &endpoint.credentials));
@@ -59,57 +59,57 @@ pub(super) fn placement(reader: &mut Reader<'_>, node: &Node, trust_domain: &str
     // It looks at the ports as they are written, so it comes before they all lead to one socket.
     let socket = socket::read(reader, &map, endpoint.as_ref(), is_container);
     if let (Some(endpoint), Some(Backend::Uds { file })) = (&mut endpoint, &backend) {
-        port::lead_to_socket(reader, map.at, &mut endpoint.workload.ports, file);
+        port::redirect_to_socket(reader, map.position, &mut endpoint.workload.ports, file);
     }
     let placement = Placement {
-        node: map.get("node").and_then(|node| reader.parsed(node, "node", "use a name like node-1", node_name)),
+        node: map.get("node").and_then(|node| reader.parse_with(node, "node", "use a name like node-1", parse_node_name)),
         backend,
         boot_token: map
             .get("boot_token")
-            .and_then(|node| reader.parsed(node, "boot_token", "write 32 hex digits", boot_token)),
+            .and_then(|node| reader.parse_with(node, "boot_token", "write 32 hex digits", parse_hex_token)),
         dedicated: dedicated.unwrap_or(false),
         launch,
         socket,
-        at: map.at,
+        position: map.position,
         endpoint: endpoint?,
     };
     Some(placement)
 }
 
-fn endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has_guest: bool) -> Option<Endpoint<()>> {
+fn read_endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has_guest: bool) -> Option<Endpoint<()>> {
     let workload = reader
-        .need(map, "workload_id", "service-a")
-        .and_then(|node| reader.parsed(node, "workload_id", "rename it", workload_id));
+        .require(map, "workload_id", "service-a")
+        .and_then(|node| reader.parse_with(node, "workload_id", "rename it", parse_workload_id));
     if let Some(workload) = &workload {
         reader.subject = format!("endpoint {workload}");
     }
     let tenant = reader
-        .need(map, "tenant", "t")
-        .and_then(|node| reader.parsed(node, "tenant", "rename it", |text| TenantId::new(text)));
+        .require(map, "tenant", "t")
+        .and_then(|node| reader.parse_with(node, "tenant", "rename it", |text| TenantId::new(text)));
     let pod_uid = reader
-        .need(map, "pod_uid", "pod-a")
-        .and_then(|node| reader.parsed(node, "pod_uid", "rename it", |text| PodUid::new(text)));
+        .require(map, "pod_uid", "pod-a")
+        .and_then(|node| reader.parse_with(node, "pod_uid", "rename it", |text| PodUid::new(text)));
     let generation = match map.get("generation") {
         Some(node) => reader.number(node, "generation", 1..=u64::from(u32::MAX)),
         None => Some(1),
     };
     let ip = reader
-        .need(map, "workload_ip", "10.64.3.21")
-        .and_then(|node| reader.parsed(node, "workload_ip", ADDRESS, endpoint::pod_ip));
-    let other_ip = map.get("additional_ips").and_then(|node| other_ip(reader, node, ip));
+        .require(map, "workload_ip", "10.64.3.21")
+        .and_then(|node| reader.parse_with(node, "workload_ip", ADDRESS_REMEDY, endpoint::parse_pod_ip));
+    let other_ip = map.get("additional_ips").and_then(|node| read_other_ip(reader, node, ip));
     let (ports, health) = port::ports(reader, map);
     let labels = map.get("labels").and_then(|node| labels(reader, node)).unwrap_or_default();
     let states = [("pending", State::Pending), ("ready", State::Ready), ("draining", State::Draining)];
     let state = map.get("state").and_then(|node| reader.choice(node, "state", &states));
     let drain_timeout =
-        map.get("drain_timeout_ms").and_then(|node| reader.number(node, "drain_timeout_ms", DRAIN_TIMEOUT_MS));
-    let dependencies = dependencies(reader, map, has_guest);
-    let credentials = credentials(reader, map);
-    let limits = limits(reader, map);
+        map.get("drain_timeout_ms").and_then(|node| reader.number(node, "drain_timeout_ms", DRAIN_TIMEOUT_RANGE_MS));
+    let dependencies = read_dependencies(reader, map, has_guest);
+    let credentials = read_credentials(reader, map);
+    let limits = read_limits(reader, map);
     let image = map.get("image").and_then(|node| {
-        reader.parsed(node, "image", "write the digest of the image that runs", |text| ImageDigest::new(text))
+        reader.parse_with(node, "image", "write the digest of the image that runs", |text| ImageDigest::new(text))
     });
-    let spiffe_id = identity(reader, map, trust_domain, tenant.as_ref(), workload.as_ref());
+    let spiffe_id = read_spiffe_id(reader, map, trust_domain, tenant.as_ref(), workload.as_ref());
     Some(Endpoint {
         workload: Workload { id: workload?, tenant: tenant?, labels, spiffe_id: spiffe_id?, ports },
         pod_uid: pod_uid?,
@@ -119,7 +119,7 @@ fn endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has_gues
         guest: (),
         state: state.unwrap_or(State::Ready),
         health,
-        drain_timeout: drain_timeout.map_or(DRAIN_TIMEOUT, Duration::from_millis),
+        drain_timeout: drain_timeout.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_millis),
         dependencies,
         credentials,
         limits,
@@ -128,16 +128,16 @@ fn endpoint(reader: &mut Reader<'_>, map: &Map<'_>, trust_domain: &str, has_gues
     })
 }
 
-const ADDRESS: &str = "use an address of the delegated subnet, or a loopback address in a lab";
+const ADDRESS_REMEDY: &str = "use an address of the delegated subnet, or a loopback address in a lab";
 
 /// A list, because that is what the message to the supervisor has; one address is all that a second family can need.
-fn other_ip(reader: &mut Reader<'_>, node: &Node, first: Option<IpAddr>) -> Option<IpAddr> {
+fn read_other_ip(reader: &mut Reader<'_>, node: &Node, first: Option<IpAddr>) -> Option<IpAddr> {
     let remedy = "write an IPv6 address beside an IPv4 one, or the other way round";
     let item = reader.list(node, "additional_ips", 1).first()?;
-    reader.parsed(item, "additional_ips", remedy, |text| endpoint::other_pod_ip(first, text))
+    reader.parse_with(item, "additional_ips", remedy, |text| endpoint::parse_other_pod_ip(first, text))
 }
 
-fn identity(
+fn read_spiffe_id(
     reader: &mut Reader<'_>,
     map: &Map<'_>,
     trust_domain: &str,
@@ -145,15 +145,15 @@ fn identity(
     workload: Option<&WorkloadId>,
 ) -> Option<SpiffeId> {
     let Some(node) = map.get("spiffe_id") else { return spiffe_id(trust_domain, tenant?, workload?).ok() };
-    let id = reader.parsed(node, "spiffe_id", "write spiffe://<trust domain>/t/<tenant>/w/<workload>", |text| {
+    let id = reader.parse_with(node, "spiffe_id", "write spiffe://<trust domain>/t/<tenant>/w/<workload>", |text| {
         SpiffeId::new(text)
     })?;
-    let own = spiffe_id(trust_domain, tenant?, workload?).ok()?;
+    let expected = spiffe_id(trust_domain, tenant?, workload?).ok()?;
     if id.trust_domain() != trust_domain {
-        let problem = format!("spiffe_id is not in the trust domain {trust_domain:?}");
-        reader.fail(node.at, problem, "change it or the trust_domain of the file");
-    } else if id != own {
-        reader.fail(node.at, "spiffe_id is not the one of this workload", format!("write {own}, or leave it out"));
+        let message = format!("spiffe_id is not in the trust domain {trust_domain:?}");
+        reader.fail(node.position, message, "change it or the trust_domain of the file");
+    } else if id != expected {
+        reader.fail(node.position, "spiffe_id is not the one of this workload", format!("write {expected}, or leave it out"));
     }
     Some(id)
 }
@@ -161,93 +161,93 @@ fn identity(
 /// `None` when one of them cannot be read: a selector must never lose a label and become wider.
 pub fn labels(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, String>> {
     let map = reader.any_map(node, "labels")?;
-    let fits = |text: &str| {
+    let is_valid_text = |text: &str| {
         (1..=63).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/'))
     };
-    let (mut labels, mut good) = (BTreeMap::new(), true);
-    for (name, at, value) in map.iter() {
+    let (mut labels, mut is_valid) = (BTreeMap::new(), true);
+    for (name, position, value) in map.iter() {
         let text = reader.text(value, "the label", 256);
-        match text.filter(|text| fits(name) && fits(text)) {
+        match text.filter(|text| is_valid_text(name) && is_valid_text(text)) {
             Some(text) => {
                 labels.insert(name.to_owned(), text.to_owned());
             }
-            None => good = false,
+            None => is_valid = false,
         }
-        if text.is_some_and(|text| !fits(name) || !fits(text)) {
-            let shown: String = name.chars().take(64).collect();
-            reader.fail(at, format!("label {shown:?} is not valid"), "use 1 to 63 of letters, digits, - . _ / in both");
+        if text.is_some_and(|text| !is_valid_text(name) || !is_valid_text(text)) {
+            let truncated: String = name.chars().take(64).collect();
+            reader.fail(position, format!("label {truncated:?} is not valid"), "use 1 to 63 of letters, digits, - . _ / in both");
         }
     }
-    good.then_some(labels)
+    is_valid.then_some(labels)
 }
 
-fn dependencies(reader: &mut Reader<'_>, map: &Map<'_>, has_guest: bool) -> Vec<Dependency> {
+fn read_dependencies(reader: &mut Reader<'_>, map: &Map<'_>, has_guest: bool) -> Vec<Dependency> {
     let Some(list) = map.get("dependencies") else { return Vec::new() };
-    let mut all: Vec<Dependency> = Vec::new();
+    let mut dependencies: Vec<Dependency> = Vec::new();
     for node in reader.list(list, "dependencies", MAX_DEPENDENCIES) {
-        let Some(dependency) = dependency(reader, node, has_guest) else { continue };
-        if let Some(mistake) = dependency.clash(&all) {
-            reader.fail(node.at, mistake.problem, mistake.remedy);
+        let Some(dependency) = read_dependency(reader, node, has_guest) else { continue };
+        if let Some(diagnostic) = dependency.check_conflict(&dependencies) {
+            reader.fail(node.position, diagnostic.message, diagnostic.remedy);
         }
-        all.push(dependency);
+        dependencies.push(dependency);
     }
-    all
+    dependencies
 }
 
-fn dependency(reader: &mut Reader<'_>, node: &Node, has_guest: bool) -> Option<Dependency> {
+fn read_dependency(reader: &mut Reader<'_>, node: &Node, has_guest: bool) -> Option<Dependency> {
     let map = reader.map(node, "the dependency", &["host", "port", "guest_ip"])?;
     let host = reader
-        .need(&map, "host", "db.t.nova")
-        .and_then(|node| reader.parsed(node, "host", "write a DNS name or an address", Host::parse));
-    let port = reader.need(&map, "port", "5432").and_then(|node| reader.port(node, "port"));
+        .require(&map, "host", "db.t.nova")
+        .and_then(|node| reader.parse_with(node, "host", "write a DNS name or an address", Host::parse));
+    let port = reader.require(&map, "port", "5432").and_then(|node| reader.port(node, "port"));
     // An app of the node has a socket for each of them instead.
-    let node = if has_guest { reader.need(&map, "guest_ip", "127.0.1.1") } else { map.get("guest_ip") };
+    let node = if has_guest { reader.require(&map, "guest_ip", "127.0.1.1") } else { map.get("guest_ip") };
     let guest_ip = node
-        .and_then(|node| reader.parsed(node, "guest_ip", "write an address like 127.0.1.1", endpoint::dependency_ip));
-    Some(Dependency { host: host?, port: port?, guest_ip }).filter(|it| it.guest_ip.is_some() || !has_guest)
+        .and_then(|node| reader.parse_with(node, "guest_ip", "write an address like 127.0.1.1", endpoint::parse_dependency_ip));
+    Some(Dependency { host: host?, port: port?, guest_ip }).filter(|dependency| dependency.guest_ip.is_some() || !has_guest)
 }
 
-fn credentials(reader: &mut Reader<'_>, map: &Map<'_>) -> BTreeSet<String> {
+fn read_credentials(reader: &mut Reader<'_>, map: &Map<'_>) -> BTreeSet<String> {
     let Some(list) = map.get("credentials") else { return BTreeSet::new() };
     let names = reader.list(list, "credentials", MAX_CREDENTIALS).iter();
-    let mut name = |node| reader.parsed(node, "credential", "write the name that rules use", endpoint::credential_name);
-    names.filter_map(&mut name).collect()
+    let mut read_name = |node| reader.parse_with(node, "credential", "write the name that rules use", endpoint::parse_credential_name);
+    names.filter_map(&mut read_name).collect()
 }
 
-fn limits(reader: &mut Reader<'_>, map: &Map<'_>) -> Limits {
+fn read_limits(reader: &mut Reader<'_>, map: &Map<'_>) -> Limits {
     let mut limits = Limits::default();
     if let Some(map) = map.get("limits").and_then(|node| reader.map(node, "limits", Limits::KEYS)) {
-        settings(reader, &map, Limits::KEYS, |key, written| limits.set(key, written));
-        if let Some(mistake) = limits.mistake() {
-            reader.fail(map.at, mistake.problem, mistake.remedy);
+        read_settings(reader, &map, Limits::KEYS, |key, value| limits.set(key, value));
+        if let Some(diagnostic) = limits.validate() {
+            reader.fail(map.position, diagnostic.message, diagnostic.remedy);
         }
     }
     limits
 }
 
 /// Hands every setting that stands in `map` to `set`.
-fn settings(
+fn read_settings(
     reader: &mut Reader<'_>,
     map: &Map<'_>,
     keys: &[&str],
-    mut set: impl FnMut(&str, &Scalar) -> Result<(), Mistake>,
+    mut set: impl FnMut(&str, &Scalar) -> Result<(), InvalidFieldError>,
 ) {
     for key in keys {
         let Some(node) = map.get(key) else { continue };
-        let Some(written) = reader.scalar(node, key) else { continue };
-        if let Err(mistake) = set(key, &written) {
-            reader.fail(node.at, mistake.problem, mistake.remedy);
+        let Some(value) = reader.scalar(node, key) else { continue };
+        if let Err(diagnostic) = set(key, &value) {
+            reader.fail(node.position, diagnostic.message, diagnostic.remedy);
         }
     }
 }
 
-fn node_name(text: &str) -> Result<String, &'static str> {
-    let good = (1..=253).contains(&text.len())
+fn parse_node_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=253).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
-    if good { Ok(text.to_owned()) } else { Err("1 to 253 of letters, digits, '-', '.' and '_'") }
+    if is_valid { Ok(text.to_owned()) } else { Err("1 to 253 of letters, digits, '-', '.' and '_'") }
 }
 
-fn boot_token(text: &str) -> Result<BootToken, String> {
-    endpoint::boot_token(&hex::decode(text).map_err(|_| "not hex digits")?)
+fn parse_hex_token(text: &str) -> Result<BootToken, String> {
+    endpoint::parse_boot_token(&hex::decode(text).map_err(|_| "not hex digits")?)
 }

@@ -3,8 +3,8 @@
 use nova_proto::ids::PortName;
 use nova_proto::uds::SocketFile;
 
-use super::settings;
-use crate::port::{MAX_PORTS, certificate_name, socket_file};
+use super::read_settings;
+use crate::port::{MAX_PORTS, parse_certificate_name, parse_socket_file};
 use crate::protocol::{Mode, Protocol};
 use crate::proxies::{MAX_HEADERS, MAX_TRUSTED_PROXIES};
 use crate::yaml::{Map, Node, Position, Reader, Value};
@@ -32,40 +32,40 @@ pub(super) fn ports(reader: &mut Reader<'_>, map: &Map<'_>) -> (Vec<Port>, Healt
     let nodes = map.get("ports").map(|list| reader.list(list, "ports", MAX_PORTS)).unwrap_or_default();
     for node in nodes {
         let Some(map) = reader.map(node, "the port", &KEYS) else { continue };
-        let health = map.get("health").and_then(|node| health(reader, node));
+        let health = map.get("health").and_then(|node| read_health(reader, node));
         let (check, plan) = health.unzip();
         plans.extend(plan);
-        let Some(port) = port(reader, &map, check.unwrap_or_default()) else { continue };
-        for mistake in port.mistakes() {
-            let at = map.get(mistake.key).map_or(map.at, |node| node.at);
-            reader.fail(at, mistake.problem, mistake.remedy);
+        let Some(port) = read_port(reader, &map, check.unwrap_or_default()) else { continue };
+        for diagnostic in port.validate() {
+            let position = map.get(diagnostic.key).map_or(map.position, |node| node.position);
+            reader.fail(position, diagnostic.message, diagnostic.remedy);
         }
-        for mistake in port.clashes(&ports) {
-            reader.fail(map.at, mistake.problem, mistake.remedy);
+        for diagnostic in port.check_conflicts(&ports) {
+            reader.fail(map.position, diagnostic.message, diagnostic.remedy);
         }
         ports.push(port);
     }
     (ports, HealthPlan::strictest(plans))
 }
 
-fn port(reader: &mut Reader<'_>, map: &Map<'_>, health: HealthCheck) -> Option<Port> {
+fn read_port(reader: &mut Reader<'_>, map: &Map<'_>, health: HealthCheck) -> Option<Port> {
     let name = reader
-        .need(map, "name", "https")
-        .and_then(|node| reader.parsed(node, "port name", "rename it", |text| PortName::new(text)));
-    let port = reader.need(map, "port", "443").and_then(|node| reader.port(node, "port"));
-    let target = target(reader, map, port);
-    let mode = reader.need(map, "mode", "mtls").and_then(|node| reader.choice(node, "mode", &Mode::WORDS));
+        .require(map, "name", "https")
+        .and_then(|node| reader.parse_with(node, "port name", "rename it", |text| PortName::new(text)));
+    let port = reader.require(map, "port", "443").and_then(|node| reader.port(node, "port"));
+    let target = read_target(reader, map, port);
+    let mode = reader.require(map, "mode", "mtls").and_then(|node| reader.choice(node, "mode", &Mode::NAMES));
     let protocol = match map.get("protocol") {
-        Some(node) => reader.choice(node, "protocol", &Protocol::WORDS),
+        Some(node) => reader.choice(node, "protocol", &Protocol::NAMES),
         None => Some(Protocol::Tcp),
     };
     let certificate = map
         .get("certificate")
-        .and_then(|node| reader.parsed(node, "certificate", "write a name of [[certificates]]", certificate_name));
+        .and_then(|node| reader.parse_with(node, "certificate", "write a name of [[certificates]]", parse_certificate_name));
     let mut flag = |key: &str| map.get(key).and_then(|node| reader.flag(node, key)).unwrap_or(false);
     let tls = PortTls { tls12: flag("tls12"), certificate, strip_token: flag("strip_token") };
     let proxy_v2 = flag("proxy_protocol_v2");
-    let trusted_proxies = trusted_proxies(reader, map);
+    let trusted_proxies = read_trusted_proxies(reader, map);
     Some(Port {
         name: name?,
         port: port?,
@@ -79,14 +79,14 @@ fn port(reader: &mut Reader<'_>, map: &Map<'_>, health: HealthCheck) -> Option<P
     })
 }
 
-fn target(reader: &mut Reader<'_>, map: &Map<'_>, port: Option<u16>) -> Option<PortTarget> {
+fn read_target(reader: &mut Reader<'_>, map: &Map<'_>, port: Option<u16>) -> Option<PortTarget> {
     match (map.get("target_port"), map.get("target_unix")) {
         (Some(port), None) => reader.port(port, "target_port").map(PortTarget::Tcp),
         (None, Some(file)) => reader
-            .parsed(file, "target_unix", "write the name of a socket file, without a path", socket_file)
+            .parse_with(file, "target_unix", "write the name of a socket file, without a path", parse_socket_file)
             .map(PortTarget::Socket),
         (Some(_), Some(_)) => {
-            reader.fail(map.at, "both target_port and target_unix", "keep one");
+            reader.fail(map.position, "both target_port and target_unix", "keep one");
             None
         }
         (None, None) => port.map(PortTarget::Tcp),
@@ -94,45 +94,45 @@ fn target(reader: &mut Reader<'_>, map: &Map<'_>, port: Option<u16>) -> Option<P
 }
 
 /// An app on the node has one socket for all of its ports. What it would listen on over TCP counts for nothing.
-pub(super) fn lead_to_socket(reader: &mut Reader<'_>, at: Position, ports: &mut [Port], file: &SocketFile) {
+pub(super) fn redirect_to_socket(reader: &mut Reader<'_>, position: Position, ports: &mut [Port], file: &SocketFile) {
     for port in ports {
         if let PortTarget::Socket(other) = &port.target
             && other != file.as_str()
         {
-            let problem = format!("port {:?} leads to another socket than backend", port.name.as_str());
-            reader.fail(at, problem, "remove target_unix: the app has one socket for all ports");
+            let message = format!("port {:?} leads to another socket than backend", port.name.as_str());
+            reader.fail(position, message, "remove target_unix: the app has one socket for all ports");
         }
         port.target = PortTarget::Socket(file.as_str().to_owned());
     }
 }
 
-fn health(reader: &mut Reader<'_>, node: &Node) -> Option<(HealthCheck, HealthPlan)> {
+fn read_health(reader: &mut Reader<'_>, node: &Node) -> Option<(HealthCheck, HealthPlan)> {
     let keys = [&["http_path", "grpc"], HealthPlan::KEYS].concat();
     let map = reader.map(node, "health", &keys)?;
     let http_path = map.get("http_path").and_then(|node| reader.text(node, "http_path", 4096));
     let grpc = map.get("grpc").and_then(|node| reader.flag(node, "grpc")).unwrap_or(false);
     let check = HealthCheck::new(http_path, grpc);
-    if let Err(mistake) = &check {
-        let at = map.get(mistake.key).map_or(map.at, |node| node.at);
-        reader.fail(at, mistake.problem.clone(), mistake.remedy.clone());
+    if let Err(diagnostic) = &check {
+        let position = map.get(diagnostic.key).map_or(map.position, |node| node.position);
+        reader.fail(position, diagnostic.message.clone(), diagnostic.remedy.clone());
     }
     let mut plan = HealthPlan::default();
-    settings(reader, &map, HealthPlan::KEYS, |key, written| plan.set(key, written));
+    read_settings(reader, &map, HealthPlan::KEYS, |key, value| plan.set(key, value));
     Some((check.unwrap_or_default(), plan))
 }
 
-fn trusted_proxies(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<TrustedProxy> {
+fn read_trusted_proxies(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<TrustedProxy> {
     let Some(list) = map.get("trusted_proxies") else { return Vec::new() };
     let nodes = reader.list(list, "trusted_proxies", MAX_TRUSTED_PROXIES).iter();
-    nodes.filter_map(|node| trusted_proxy(reader, node)).collect()
+    nodes.filter_map(|node| read_trusted_proxy(reader, node)).collect()
 }
 
 /// `10.0.0.0/8`, or `{from: 10.0.0.0/8, headers: [x-forwarded-for]}`.
-fn trusted_proxy(reader: &mut Reader<'_>, node: &Node) -> Option<TrustedProxy> {
+fn read_trusted_proxy(reader: &mut Reader<'_>, node: &Node) -> Option<TrustedProxy> {
     let (from, headers) = match &node.value {
         Value::Map(_) => {
             let map = reader.map(node, "the trusted proxy", &["from", "headers"])?;
-            let from = reader.need(&map, "from", "10.0.0.0/8");
+            let from = reader.require(&map, "from", "10.0.0.0/8");
             let listed = map.get("headers").map(|list| reader.list(list, "headers", MAX_HEADERS)).unwrap_or_default();
             (from?, listed.iter())
         }
@@ -140,7 +140,7 @@ fn trusted_proxy(reader: &mut Reader<'_>, node: &Node) -> Option<TrustedProxy> {
     };
     let headers: Option<Vec<&str>> = headers.map(|node| reader.text(node, "the header", 64)).collect();
     let headers = headers?;
-    reader.parsed(from, "trusted_proxies", "write a range like 10.0.0.0/8, or a SPIFFE ID", |text| {
+    reader.parse_with(from, "trusted_proxies", "write a range like 10.0.0.0/8, or a SPIFFE ID", |text| {
         TrustedProxy::new(text, headers)
     })
 }
@@ -151,10 +151,10 @@ mod tests {
 
     use crate::{HealthCheck, HealthPlan, parse};
 
-    fn file(protocol: &str, health: &str) -> String {
+    fn file(protocol: &str, health_yaml: &str) -> String {
         format!(
             "endpoints:\n  - workload_id: a\n    tenant: t\n    pod_uid: pod-a\n    workload_ip: 10.0.0.1\n    ports:\n      \
-             - {{name: p, port: 443, mode: mtls, protocol: {protocol}, health: {health}}}\n"
+             - {{name: p, port: 443, mode: mtls, protocol: {protocol}, health: {health_yaml}}}\n"
         )
     }
 
@@ -165,18 +165,18 @@ mod tests {
     }
 
     #[test]
-    fn a_port_says_how_its_app_is_asked() {
+    fn parses_health_settings() {
         let all = "{http_path: /live, interval_ms: 500, timeout_ms: 100, unhealthy_after: 5}";
         let (interval, timeout) = (Duration::from_millis(500), Duration::from_millis(100));
-        let wanted = (HealthCheck::Http("/live".to_owned()), HealthPlan { interval, timeout, unhealthy_after: 5 });
-        assert_eq!(health("http", all), wanted);
+        let expected = (HealthCheck::Http("/live".to_owned()), HealthPlan { interval, timeout, unhealthy_after: 5 });
+        assert_eq!(health("http", all), expected);
         assert_eq!(health("grpc", "{grpc: true}"), (HealthCheck::Grpc, HealthPlan::default()));
-        let often = HealthPlan { interval: Duration::from_millis(50), ..HealthPlan::default() };
-        assert_eq!(health("tcp", "{interval_ms: 50}"), (HealthCheck::Connect, often));
+        let frequent = HealthPlan { interval: Duration::from_millis(50), ..HealthPlan::default() };
+        assert_eq!(health("tcp", "{interval_ms: 50}"), (HealthCheck::Connect, frequent));
     }
 
     #[test]
-    fn a_key_that_does_not_go_with_its_port_is_refused_at_its_place() {
+    fn reports_position_of_misplaced_key() {
         for (protocol, key) in [
             ("http", "proxy_protocol_v2: true"),
             ("tcp", "strip_token: true"),
@@ -185,16 +185,16 @@ mod tests {
             let text = file(protocol, &format!("{{}}, {key}"));
             let (name, value) = key.split_once(": ").expect("a key and its value");
             let column = text.lines().last().and_then(|line| line.find(value)).expect("it is there") + 1;
-            let wanted =
+            let expected =
                 format!("e.yaml:7:{column}: endpoint a: {name} has no meaning on this port (remedy: remove it");
             let report = parse("e.yaml", &text).expect_err(key).to_string();
-            assert!(report.starts_with(&wanted), "{report}");
+            assert!(report.starts_with(&expected), "{report}");
         }
     }
 
     #[test]
-    fn checks_that_no_app_could_pass_are_refused_with_a_remedy() {
-        for (protocol, health, problem) in [
+    fn rejects_invalid_health_settings() {
+        for (protocol, health, message) in [
             ("http", "{http_path: live}", "http_path"),
             ("http", "{http_path: '/a?b'}", "http_path"),
             ("http", "{http_path: '/a b'}", "http_path"),
@@ -208,7 +208,7 @@ mod tests {
             ("http", "/live", "health"),
         ] {
             let report = parse("endpoints.yaml", &file(protocol, health)).expect_err(health).to_string();
-            assert!(report.contains(problem) && report.contains("remedy"), "{health}: {report}");
+            assert!(report.contains(message) && report.contains("remedy"), "{health}: {report}");
         }
     }
 }

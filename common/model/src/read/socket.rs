@@ -4,35 +4,35 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use nova_proto::ids::WorkloadId;
-use nova_proto::uds::{self, Origin, Reason, Volume};
+use nova_proto::uds::{self, Origin, UdsRejectReason, Volume};
 
-use crate::workload::workload_id;
+use crate::workload::parse_workload_id;
 use crate::yaml::{Map, Node, Reader};
-use crate::{Endpoint, PortTarget, SocketChoice};
+use crate::{Endpoint, PortTarget, SocketSelection};
 
 /// Most volumes of a pod.
 const MAX_VOLUMES: usize = 256;
 /// Most policies of a table.
 const MAX_POLICIES: usize = 10_000;
 /// What a request must be.
-const FORM: &str = "write <volume>/<file>: a volume of the pod, and the name of a socket in it, of at most 54 bytes";
+const REQUEST_REMEDY: &str = "write <volume>/<file>: a volume of the pod, and the name of a socket in it, of at most 54 bytes";
 
 /// The policies of a table.
 #[derive(Debug, Default)]
-pub(crate) struct Policies(Vec<Policy>);
+pub(crate) struct SocketPolicies(Vec<SocketPolicy>);
 
 #[derive(Debug)]
-struct Policy {
+struct SocketPolicy {
     name: String,
     workload: WorkloadId,
     request: String,
 }
 
-impl Policies {
+impl SocketPolicies {
     /// The one that counts for a workload: its name, and what it asks for.
-    pub(crate) fn of(&self, workload: &WorkloadId) -> Option<(String, String)> {
-        let own = self.0.iter().filter(|policy| policy.workload == *workload);
-        match uds::choose(None, own.map(|policy| (policy.name.as_str(), policy.request.as_str())))? {
+    pub(crate) fn select(&self, workload: &WorkloadId) -> Option<(String, String)> {
+        let matching = self.0.iter().filter(|policy| policy.workload == *workload);
+        match uds::select_request(None, matching.map(|policy| (policy.name.as_str(), policy.request.as_str())))? {
             (Origin::Policy(name), request) => Some((name.to_owned(), request.to_owned())),
             (Origin::Annotation, _) => None,
         }
@@ -40,24 +40,24 @@ impl Policies {
 }
 
 /// Those that stand above the endpoints.
-pub(crate) fn socket_policies(reader: &mut Reader<'_>, map: &Map<'_>) -> Policies {
-    let Some(list) = map.get("socket_policies") else { return Policies::default() };
+pub(crate) fn socket_policies(reader: &mut Reader<'_>, map: &Map<'_>) -> SocketPolicies {
+    let Some(list) = map.get("socket_policies") else { return SocketPolicies::default() };
     let nodes = reader.list(list, "socket_policies", MAX_POLICIES).iter();
-    Policies(nodes.filter_map(|node| policy(reader, node)).collect())
+    SocketPolicies(nodes.filter_map(|node| read_policy(reader, node)).collect())
 }
 
-fn policy(reader: &mut Reader<'_>, node: &Node) -> Option<Policy> {
+fn read_policy(reader: &mut Reader<'_>, node: &Node) -> Option<SocketPolicy> {
     let map = reader.map(node, "the policy", &["name", "workload_id", "uds_socket"])?;
-    let name = reader.need(&map, "name", "via-socket").and_then(|node| reader.text(node, "name", 253));
+    let name = reader.require(&map, "name", "via-socket").and_then(|node| reader.text(node, "name", 253));
     let workload = reader
-        .need(&map, "workload_id", "service-a")
-        .and_then(|node| reader.parsed(node, "workload_id", "write that of an endpoint", workload_id));
-    let request = reader.need(&map, "uds_socket", "uds/app.sock").and_then(|node| request(reader, node));
-    Some(Policy { name: name?.to_owned(), workload: workload?, request: request? })
+        .require(&map, "workload_id", "service-a")
+        .and_then(|node| reader.parse_with(node, "workload_id", "write that of an endpoint", parse_workload_id));
+    let request = reader.require(&map, "uds_socket", "uds/app.sock").and_then(|node| read_request(reader, node));
+    Some(SocketPolicy { name: name?.to_owned(), workload: workload?, request: request? })
 }
 
-fn request(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
-    reader.parsed(node, "uds_socket", FORM, |text| uds::check_request(text).map(|request| request.to_string()))
+fn read_request(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
+    reader.parse_with(node, "uds_socket", REQUEST_REMEDY, |text| uds::check_request(text).map(|request| request.to_string()))
 }
 
 /// `endpoint` is missing when it has mistakes of its own.
@@ -66,39 +66,39 @@ pub(super) fn read(
     map: &Map<'_>,
     endpoint: Option<&Endpoint<()>>,
     is_container: bool,
-) -> SocketChoice {
-    let volumes = volumes(reader, map);
-    let asked = map.get("uds_socket").and_then(|node| {
-        let request = request(reader, node)?;
-        if let Some((problem, remedy)) = refusal(&request, &volumes, endpoint, is_container) {
-            reader.fail(node.at, format!("uds_socket: {problem}"), remedy);
+) -> SocketSelection {
+    let volumes = read_volumes(reader, map);
+    let requested = map.get("uds_socket").and_then(|node| {
+        let request = read_request(reader, node)?;
+        if let Some((reason, remedy)) = check_request(&request, &volumes, endpoint, is_container) {
+            reader.fail(node.position, format!("uds_socket: {reason}"), remedy);
         }
         Some(request)
     });
     if let Some(endpoint) = endpoint.filter(|_| is_container) {
-        check_ports(reader, map, endpoint, asked.is_some());
+        check_ports(reader, map, endpoint, requested.is_some());
     }
-    SocketChoice { asked, volumes, policy: None }
+    SocketSelection { requested, volumes, policy: None }
 }
 
 /// What is certain before the pod is on its node. Where no volumes are named, nobody knows them yet.
-fn refusal(
+fn check_request(
     request: &str,
     volumes: &[Volume],
     endpoint: Option<&Endpoint<()>>,
     is_container: bool,
-) -> Option<(Reason, &'static str)> {
+) -> Option<(UdsRejectReason, &'static str)> {
     if !is_container {
         let remedy = "the sockets of a virtual machine are in its own kernel: remove uds_socket, and name the socket in the guest with \
                       target_unix on each port; or write runtime_class: container under guest, if it is one";
-        return Some((Reason::RuntimeMismatch, remedy));
+        return Some((UdsRejectReason::RuntimeMismatch, remedy));
     }
     let pod = endpoint.filter(|_| !volumes.is_empty()).map(|endpoint| &endpoint.pod_uid)?;
     let reason = uds::resolve(Path::new(uds::ROOT), Some(pod), volumes, request).err()?;
     let remedy = match reason {
-        Reason::MultipleVolumes => "keep one volume with csi: true",
-        Reason::VolumeNotDeclared => "name a volume of the pod, or add it under volumes",
-        Reason::NotCsi => "let the CSI driver for sockets make the volume, and write csi: true there",
+        UdsRejectReason::MultipleVolumes => "keep one volume with csi: true",
+        UdsRejectReason::VolumeNotDeclared => "name a volume of the pod, or add it under volumes",
+        UdsRejectReason::NotCsi => "let the CSI driver for sockets make the volume, and write csi: true there",
         // The node has its own root: it says there whether the path fits.
         _ => return None,
     };
@@ -106,7 +106,7 @@ fn refusal(
 }
 
 /// A container has one socket, for all of its ports.
-fn check_ports(reader: &mut Reader<'_>, map: &Map<'_>, endpoint: &Endpoint<()>, is_asked: bool) {
+fn check_ports(reader: &mut Reader<'_>, map: &Map<'_>, endpoint: &Endpoint<()>, is_requested: bool) {
     let targets: BTreeSet<Option<&str>> = endpoint
         .workload
         .ports
@@ -117,24 +117,24 @@ fn check_ports(reader: &mut Reader<'_>, map: &Map<'_>, endpoint: &Endpoint<()>, 
         })
         .collect();
     let has_socket = targets.iter().any(Option::is_some);
-    if has_socket && (is_asked || targets.len() > 1) {
-        let at = map.get("ports").map_or(map.at, |node| node.at);
+    if has_socket && (is_requested || targets.len() > 1) {
+        let position = map.get("ports").map_or(map.position, |node| node.position);
         let remedy = "write the same target_unix on each port, or uds_socket and a target_port on each";
-        reader.fail(at, "a container serves on one socket, and its ports name several targets", remedy);
+        reader.fail(position, "a container serves on one socket, and its ports name several targets", remedy);
     }
 }
 
-fn volumes(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<Volume> {
+fn read_volumes(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<Volume> {
     let Some(list) = map.get("volumes") else { return Vec::new() };
     let nodes = reader.list(list, "volumes", MAX_VOLUMES).iter();
-    nodes.filter_map(|node| volume(reader, node)).collect()
+    nodes.filter_map(|node| read_volume(reader, node)).collect()
 }
 
-fn volume(reader: &mut Reader<'_>, node: &Node) -> Option<Volume> {
+fn read_volume(reader: &mut Reader<'_>, node: &Node) -> Option<Volume> {
     let map = reader.map(node, "the volume", &["name", "csi"])?;
-    let name = reader.need(&map, "name", "uds").and_then(|node| reader.text(node, "name", 253));
-    let is_carrier = map.get("csi").and_then(|node| reader.flag(node, "csi")).unwrap_or(false);
-    Some(Volume { name: name?.to_owned(), is_carrier })
+    let name = reader.require(&map, "name", "uds").and_then(|node| reader.text(node, "name", 253));
+    let is_csi = map.get("csi").and_then(|node| reader.flag(node, "csi")).unwrap_or(false);
+    Some(Volume { name: name?.to_owned(), is_csi })
 }
 
 #[cfg(test)]
@@ -153,15 +153,15 @@ endpoints:
     uds_socket: uds/app.sock
 ";
 
-    fn row(text: &str) -> Placement {
+    fn parse_placement(text: &str) -> Placement {
         parse("e.yaml", text).expect("in good order").endpoints.remove(0)
     }
 
     #[test]
-    fn a_request_that_cannot_be_met_is_refused_at_its_place_with_a_remedy() {
-        assert_eq!(row(CONTAINER).socket.asked.as_deref(), Some("uds/app.sock"));
+    fn rejects_unsatisfiable_socket_request() {
+        assert_eq!(parse_placement(CONTAINER).socket.requested.as_deref(), Some("uds/app.sock"));
         let long = format!("uds/{}", "f".repeat(55));
-        for (from, to, problem) in [
+        for (from, to, reason) in [
             ("uds/app.sock", "app.sock", "bad_request"),
             ("uds/app.sock", "uds/../app.sock", "bad_request"),
             ("uds/app.sock", "uds/..", "bad_file"),
@@ -172,39 +172,39 @@ endpoints:
             ("class: container", "class: nova-runtime", "runtime_mismatch"),
         ] {
             let report = parse("e.yaml", &CONTAINER.replace(from, to)).expect_err(to).to_string();
-            let wanted = format!("e.yaml:9:17: endpoint a: uds_socket: {problem} (remedy: ");
-            assert!(report.starts_with(&wanted), "{to}: {report}");
+            let expected = format!("e.yaml:9:17: endpoint a: uds_socket: {reason} (remedy: ");
+            assert!(report.starts_with(&expected), "{to}: {report}");
         }
         let virtual_machine = CONTAINER.replace("class: container", "class: nova-runtime");
         let report = parse("e.yaml", &virtual_machine).expect_err("refused").to_string();
         assert!(report.contains("target_unix"), "what to do: {report}");
         // As an older record of a pod has it: whoever delivers says that the volume is not declared.
-        let unknown = CONTAINER.replace("    volumes: [{name: uds, csi: true}, {name: tmp}]\n", "");
-        assert!(row(&unknown).socket.volumes.is_empty());
+        let without_volumes = CONTAINER.replace("    volumes: [{name: uds, csi: true}, {name: tmp}]\n", "");
+        assert!(parse_placement(&without_volumes).socket.volumes.is_empty());
     }
 
     #[test]
-    fn a_container_has_one_socket_for_all_of_its_ports() {
-        let own =
+    fn requires_single_socket_for_container() {
+        let with_target_unix =
             CONTAINER.replace("    uds_socket: uds/app.sock\n", "").replace("target_port: 8080", "target_unix: a");
-        assert_eq!(row(&own).socket.asked, None);
+        assert_eq!(parse_placement(&with_target_unix).socket.requested, None);
         let other = "ports: [{name: q, port: 80, target_unix: b, mode: tcp}, ";
-        for wrong in [own.replace("ports: [", other), format!("{own}    uds_socket: uds/a\n")] {
-            let report = parse("e.yaml", &wrong).expect_err("refused").to_string();
+        for invalid in [with_target_unix.replace("ports: [", other), format!("{with_target_unix}    uds_socket: uds/a\n")] {
+            let report = parse("e.yaml", &invalid).expect_err("refused").to_string();
             assert!(report.starts_with("e.yaml:6:12: endpoint a: a container serves on one socket"), "{report}");
         }
         // A virtual machine may have several.
-        row(&own.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
+        parse_placement(&with_target_unix.replace("ports: [", other).replace("class: container", "class: nova-runtime"));
     }
 
     #[test]
-    fn the_policy_of_a_workload_is_the_one_with_the_smallest_name() {
+    fn selects_policy_with_smallest_name() {
         let policies = "socket_policies:\n  - {name: b, workload_id: a, uds_socket: uds/b}\n  - {name: a, workload_id: a, uds_socket: \
                         uds/c}\n  - {name: '0', workload_id: other, uds_socket: uds/d}\n";
-        assert_eq!(row(&format!("{policies}{CONTAINER}")).socket.policy, Some(("a".into(), "uds/c".into())));
-        assert_eq!(row(CONTAINER).socket.policy, None);
-        let wrong = format!("{policies}{CONTAINER}").replace("uds/c", "/c");
-        let report = parse("e.yaml", &wrong).expect_err("refused").to_string();
+        assert_eq!(parse_placement(&format!("{policies}{CONTAINER}")).socket.policy, Some(("a".into(), "uds/c".into())));
+        assert_eq!(parse_placement(CONTAINER).socket.policy, None);
+        let invalid = format!("{policies}{CONTAINER}").replace("uds/c", "/c");
+        let report = parse("e.yaml", &invalid).expect_err("refused").to_string();
         assert!(report.starts_with("e.yaml:3:43: uds_socket: bad_request (remedy: "), "{report}");
     }
 }

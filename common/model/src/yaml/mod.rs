@@ -3,12 +3,12 @@
 
 mod reader;
 
-use nova_daemon::report::{Problem, Report};
+use nova_daemon::report::{Diagnostic, Report};
 pub use reader::{Map, Reader};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
 /// Largest file read, in bytes.
-pub const MAX_FILE: usize = 32 * 1024 * 1024;
+pub const MAX_FILE_BYTES: usize = 32 * 1024 * 1024;
 /// Deepest nesting.
 const MAX_DEPTH: usize = 16;
 /// Most nodes of a file.
@@ -36,7 +36,7 @@ impl From<Span> for Position {
 /// A node with its position.
 #[derive(Debug)]
 pub struct Node {
-    pub at: Position,
+    pub position: Position,
     pub value: Value,
 }
 
@@ -76,9 +76,9 @@ impl Value {
 }
 
 /// A collection that is being read.
-enum Open {
-    List { at: Position, items: Vec<Node> },
-    Map { at: Position, members: Vec<(String, Position, Node)>, key: Option<(String, Position)> },
+enum OpenCollection {
+    List { position: Position, items: Vec<Node> },
+    Map { position: Position, members: Vec<(String, Position, Node)>, key: Option<(String, Position)> },
 }
 
 /// Reads one document. Mistakes go into `report`; `None` when the text cannot be read on.
@@ -93,7 +93,7 @@ pub fn parse_all(file: &str, text: &str, report: &mut Report) -> Option<Vec<Node
 
 fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) -> Option<Vec<Node>> {
     let mut builder = Builder { file, report, stack: Vec::new(), documents: Vec::new(), allows_many, count: 0 };
-    if text.len() > MAX_FILE {
+    if text.len() > MAX_FILE_BYTES {
         builder.fail(Position::default(), "the file is larger than 32 MiB", "split it");
         return None;
     }
@@ -103,8 +103,8 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
             Ok((event, span)) => builder.event(event, span.into())?,
             Err(error) => {
                 let marker = error.marker();
-                let at = Position { line: marker.line(), column: marker.col() + 1 };
-                builder.fail(at, &format!("not YAML: {}", error.info()), "correct the syntax there");
+                let position = Position { line: marker.line(), column: marker.col() + 1 };
+                builder.fail(position, &format!("not YAML: {}", error.info()), "correct the syntax there");
                 return None;
             }
         }
@@ -118,18 +118,18 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
 struct Builder<'a> {
     file: &'a str,
     report: &'a mut Report,
-    stack: Vec<Open>,
+    stack: Vec<OpenCollection>,
     documents: Vec<Node>,
     allows_many: bool,
     count: usize,
 }
 
 impl Builder<'_> {
-    fn fail(&mut self, at: Position, message: &str, remedy: &str) {
-        self.report.push(Problem {
+    fn fail(&mut self, position: Position, message: &str, remedy: &str) {
+        self.report.push(Diagnostic {
             file: self.file.to_owned(),
-            line: at.line,
-            column: at.column,
+            line: position.line,
+            column: position.column,
             subject: String::new(),
             message: message.to_owned(),
             remedy: remedy.to_owned(),
@@ -137,39 +137,39 @@ impl Builder<'_> {
     }
 
     /// Takes one event; `None` stops reading.
-    fn event(&mut self, event: Event<'_>, at: Position) -> Option<()> {
+    fn event(&mut self, event: Event<'_>, position: Position) -> Option<()> {
         self.count += 1;
         if self.count > MAX_NODES || self.stack.len() > MAX_DEPTH {
-            self.fail(at, "the file has too many or too deeply nested values", "split it or flatten it");
+            self.fail(position, "the file has too many or too deeply nested values", "split it or flatten it");
             return None;
         }
         match event {
             Event::Alias(_) => {
-                self.fail(at, "aliases are not allowed", "write the value out");
+                self.fail(position, "aliases are not allowed", "write the value out");
                 return None;
             }
             Event::Scalar(text, style, anchor, tag) => {
-                self.plain(at, anchor, tag.is_some())?;
+                self.reject_anchor_or_tag(position, anchor, tag.is_some())?;
                 let plain = style == ScalarStyle::Plain;
-                self.add(Node { at, value: Value::Scalar { text: text.into_owned(), plain } })?;
+                self.add(Node { position, value: Value::Scalar { text: text.into_owned(), plain } })?;
             }
             Event::SequenceStart(anchor, tag) => {
-                self.plain(at, anchor, tag.is_some())?;
-                self.stack.push(Open::List { at, items: Vec::new() });
+                self.reject_anchor_or_tag(position, anchor, tag.is_some())?;
+                self.stack.push(OpenCollection::List { position, items: Vec::new() });
             }
             Event::MappingStart(anchor, tag) => {
-                self.plain(at, anchor, tag.is_some())?;
-                self.stack.push(Open::Map { at, members: Vec::new(), key: None });
+                self.reject_anchor_or_tag(position, anchor, tag.is_some())?;
+                self.stack.push(OpenCollection::Map { position, members: Vec::new(), key: None });
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let node = match self.stack.pop()? {
-                    Open::List { at, items } => Node { at, value: Value::List(items) },
-                    Open::Map { at, members, .. } => Node { at, value: Value::Map(members) },
+                    OpenCollection::List { position, items } => Node { position, value: Value::List(items) },
+                    OpenCollection::Map { position, members, .. } => Node { position, value: Value::Map(members) },
                 };
                 self.add(node)?;
             }
             Event::DocumentStart(_) if !self.allows_many && !self.documents.is_empty() => {
-                self.fail(at, "a second document", "keep one document per file");
+                self.fail(position, "a second document", "keep one document per file");
                 return None;
             }
             _ => {}
@@ -177,40 +177,40 @@ impl Builder<'_> {
         Some(())
     }
 
-    fn plain(&mut self, at: Position, anchor: usize, tagged: bool) -> Option<()> {
+    fn reject_anchor_or_tag(&mut self, position: Position, anchor: usize, tagged: bool) -> Option<()> {
         if anchor == 0 && !tagged {
             return Some(());
         }
-        self.fail(at, "anchors and tags are not allowed", "write the plain value");
+        self.fail(position, "anchors and tags are not allowed", "write the plain value");
         None
     }
 
     fn add(&mut self, node: Node) -> Option<()> {
         match self.stack.last_mut() {
             None => self.documents.push(node),
-            Some(Open::List { at, items }) if items.len() >= MAX_ITEMS => {
-                let at = *at;
-                self.fail(at, &format!("a list has more than {MAX_ITEMS} items"), "split the file");
+            Some(OpenCollection::List { position, items }) if items.len() >= MAX_ITEMS => {
+                let position = *position;
+                self.fail(position, &format!("a list has more than {MAX_ITEMS} items"), "split the file");
                 return None;
             }
-            Some(Open::Map { at, members, .. }) if members.len() >= MAX_KEYS => {
-                let at = *at;
-                self.fail(at, &format!("a map has more than {MAX_KEYS} keys"), "split it");
+            Some(OpenCollection::Map { position, members, .. }) if members.len() >= MAX_KEYS => {
+                let position = *position;
+                self.fail(position, &format!("a map has more than {MAX_KEYS} keys"), "split it");
                 return None;
             }
-            Some(Open::List { items, .. }) => items.push(node),
-            Some(Open::Map { members, key, .. }) => match key.take() {
-                Some((name, at)) => {
+            Some(OpenCollection::List { items, .. }) => items.push(node),
+            Some(OpenCollection::Map { members, key, .. }) => match key.take() {
+                Some((name, position)) => {
                     if members.iter().any(|(other, ..)| *other == name) {
-                        self.fail(at, &format!("key {name:?} is there twice"), "keep one of them");
+                        self.fail(position, &format!("key {name:?} is there twice"), "keep one of them");
                     } else {
-                        members.push((name, at, node));
+                        members.push((name, position, node));
                     }
                 }
                 None => match node.value {
-                    Value::Scalar { text, .. } => *key = Some((text, node.at)),
+                    Value::Scalar { text, .. } => *key = Some((text, node.position)),
                     _ => {
-                        self.fail(node.at, "a key must be a plain word", "write `key: value`");
+                        self.fail(node.position, "a key must be a plain word", "write `key: value`");
                         return None;
                     }
                 },
@@ -224,16 +224,16 @@ impl Builder<'_> {
 mod tests {
     use super::*;
 
-    fn problems(text: &str) -> Vec<String> {
+    fn diagnostics(text: &str) -> Vec<String> {
         let mut report = Report::default();
         let _ = parse("f.yaml", text, &mut report);
         report.problems.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn yaml_tricks_are_refused_with_their_place() {
+    fn rejects_unsupported_yaml_with_position() {
         let bomb = format!("a: {}1{}", "[".repeat(40), "]".repeat(40));
-        for (text, want) in [
+        for (text, expected) in [
             ("a: &x 1\nb: *x\n", "f.yaml:1:4: anchors"),
             ("a: !!int 1\n", "f.yaml:1:"),
             ("a: 1\nb: 2\na: 3\n", "f.yaml:3:1: key \"a\" is there twice"),
@@ -243,9 +243,9 @@ mod tests {
             ("", "f.yaml:1:1: the file is empty"),
             (bomb.as_str(), "f.yaml:1:20: the file has too many"),
         ] {
-            let got = problems(text);
-            assert!(got.first().is_some_and(|first| first.starts_with(want)), "{text:?}: {got:?}");
+            let messages = diagnostics(text);
+            assert!(messages.first().is_some_and(|first| first.starts_with(expected)), "{text:?}: {messages:?}");
         }
-        assert!(problems("a: [1, {b: c}]\n").is_empty());
+        assert!(diagnostics("a: [1, {b: c}]\n").is_empty());
     }
 }

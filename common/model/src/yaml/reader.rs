@@ -1,7 +1,7 @@
 //! Typed access to YAML nodes. Every mistake is noted and reading goes on, so that one run reports all of them.
 
 use ipnet::IpNet;
-use nova_daemon::report::{Problem, Report};
+use nova_daemon::report::{Diagnostic, Report};
 use serde_json::Value as Scalar;
 
 use super::{Node, Position, Value};
@@ -15,7 +15,7 @@ pub struct Reader<'a> {
 
 /// A map whose keys are known.
 pub struct Map<'n> {
-    pub at: Position,
+    pub position: Position,
     members: &'n [(String, Position, Node)],
 }
 
@@ -28,16 +28,16 @@ impl<'n> Map<'n> {
 
     /// Every key with its value.
     pub fn iter(&self) -> impl Iterator<Item = (&'n str, Position, &'n Node)> {
-        self.members.iter().map(|(name, at, node)| (name.as_str(), *at, node))
+        self.members.iter().map(|(name, position, node)| (name.as_str(), *position, node))
     }
 }
 
 impl Reader<'_> {
-    pub fn fail(&mut self, at: Position, message: impl Into<String>, remedy: impl Into<String>) {
-        self.report.push(Problem {
+    pub fn fail(&mut self, position: Position, message: impl Into<String>, remedy: impl Into<String>) {
+        self.report.push(Diagnostic {
             file: self.file.to_owned(),
-            line: at.line,
-            column: at.column,
+            line: position.line,
+            column: position.column,
             subject: self.subject.clone(),
             message: message.into(),
             remedy: remedy.into(),
@@ -46,97 +46,97 @@ impl Reader<'_> {
 
     /// A map with only these keys. A key without a value is a mistake: what it was to say must not be lost, since a
     /// rule without its `http` or `cidr` allows more.
-    pub fn map<'n>(&mut self, node: &'n Node, what: &str, keys: &[&str]) -> Option<Map<'n>> {
-        let map = self.any_map(node, what)?;
-        for (name, at, value) in map.iter() {
+    pub fn map<'n>(&mut self, node: &'n Node, field: &str, keys: &[&str]) -> Option<Map<'n>> {
+        let map = self.any_map(node, field)?;
+        for (name, position, value) in map.iter() {
             if !keys.contains(&name) {
-                self.fail(at, format!("unknown key {name:?} in {what}"), format!("known keys: {}", keys.join(", ")));
+                self.fail(position, format!("unknown key {name:?} in {field}"), format!("known keys: {}", keys.join(", ")));
             } else if value.is_null() {
-                self.fail(at, format!("key {name:?} in {what} has no value"), "write its value, or remove the key");
+                self.fail(position, format!("key {name:?} in {field} has no value"), "write its value, or remove the key");
             }
         }
         Some(map)
     }
 
     /// A map with any keys.
-    pub fn any_map<'n>(&mut self, node: &'n Node, what: &str) -> Option<Map<'n>> {
+    pub fn any_map<'n>(&mut self, node: &'n Node, field: &str) -> Option<Map<'n>> {
         match &node.value {
-            Value::Map(members) => Some(Map { at: node.at, members }),
+            Value::Map(members) => Some(Map { position: node.position, members }),
             other => {
-                self.fail(node.at, format!("{what} is {}, not a map", other.kind()), "write `key: value` lines");
+                self.fail(node.position, format!("{field} is {}, not a map", other.kind()), "write `key: value` lines");
                 None
             }
         }
     }
 
     /// A list with at most `max` items.
-    pub fn list<'n>(&mut self, node: &'n Node, what: &str, max: usize) -> &'n [Node] {
+    pub fn list<'n>(&mut self, node: &'n Node, field: &str, max: usize) -> &'n [Node] {
         match &node.value {
             Value::List(items) if items.len() <= max => items,
             Value::List(items) => {
-                self.fail(node.at, format!("{what} has {} items", items.len()), format!("at most {max} are read"));
+                self.fail(node.position, format!("{field} has {} items", items.len()), format!("at most {max} are read"));
                 &[]
             }
             other => {
-                self.fail(node.at, format!("{what} is {}, not a list", other.kind()), "write a list: [a, b]");
+                self.fail(node.position, format!("{field} is {}, not a list", other.kind()), "write a list: [a, b]");
                 &[]
             }
         }
     }
 
     /// A text of at most `max` bytes.
-    pub fn text<'n>(&mut self, node: &'n Node, what: &str, max: usize) -> Option<&'n str> {
+    pub fn text<'n>(&mut self, node: &'n Node, field: &str, max: usize) -> Option<&'n str> {
         match &node.value {
             Value::Scalar { text, .. } if text.len() <= max => Some(text),
             Value::Scalar { text, .. } => {
-                self.fail(node.at, format!("{what} is {} bytes long", text.len()), format!("at most {max} bytes"));
+                self.fail(node.position, format!("{field} is {} bytes long", text.len()), format!("at most {max} bytes"));
                 None
             }
             other => {
-                self.fail(node.at, format!("{what} is {}, not a text", other.kind()), "write one value");
+                self.fail(node.position, format!("{field} is {}, not a text", other.kind()), "write one value");
                 None
             }
         }
     }
 
     /// A text that `parse` turns into a value; its error is the message.
-    pub fn parsed<T, E: std::fmt::Display>(
+    pub fn parse_with<T, E: std::fmt::Display>(
         &mut self,
         node: &Node,
-        what: &str,
+        field: &str,
         remedy: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        let text = self.text(node, what, 4096)?;
+        let text = self.text(node, field, 4096)?;
         match parse(text) {
             Ok(value) => Some(value),
             Err(error) => {
-                self.fail(node.at, format!("{what}: {error}"), remedy);
+                self.fail(node.position, format!("{field}: {error}"), remedy);
                 None
             }
         }
     }
 
     /// A whole number in a range.
-    pub fn number(&mut self, node: &Node, what: &str, range: std::ops::RangeInclusive<u64>) -> Option<u64> {
-        let text = self.text(node, what, 64)?;
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let value = if digits { text.parse().ok() } else { None };
+    pub fn number(&mut self, node: &Node, field: &str, range: std::ops::RangeInclusive<u64>) -> Option<u64> {
+        let text = self.text(node, field, 64)?;
+        let is_numeric = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let value = if is_numeric { text.parse().ok() } else { None };
         if let Some(value) = value.filter(|value| range.contains(value)) {
             return Some(value);
         }
-        let shown = text.chars().take(40).collect::<String>();
+        let truncated = text.chars().take(40).collect::<String>();
         self.fail(
-            node.at,
-            format!("{what} {shown:?} is not in range"),
+            node.position,
+            format!("{field} {truncated:?} is not in range"),
             format!("write a whole number from {} to {}", range.start(), range.end()),
         );
         None
     }
 
     /// A whole number, `true` or `false`; whatever else it is, a text.
-    pub fn scalar(&mut self, node: &Node, what: &str) -> Option<Scalar> {
-        let text = self.text(node, what, 64)?;
+    pub fn scalar(&mut self, node: &Node, field: &str) -> Option<Scalar> {
+        let text = self.text(node, field, 64)?;
         let number = text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
         Some(match (&node.value, number) {
             (_, Some(number)) => number.into(),
@@ -146,13 +146,13 @@ impl Reader<'_> {
     }
 
     /// A port number.
-    pub fn port(&mut self, node: &Node, what: &str) -> Option<u16> {
-        self.number(node, what, 1..=65535).and_then(|value| u16::try_from(value).ok())
+    pub fn port(&mut self, node: &Node, field: &str) -> Option<u16> {
+        self.number(node, field, 1..=65535).and_then(|value| u16::try_from(value).ok())
     }
 
     /// A network with all host bits zero.
     pub fn network(&mut self, node: &Node) -> Option<IpNet> {
-        self.parsed(node, "cidr", "write a network like 10.0.0.0/8 with all host bits zero", |text| {
+        self.parse_with(node, "cidr", "write a network like 10.0.0.0/8 with all host bits zero", |text| {
             let net: IpNet = text.parse().map_err(|_| "not a network in CIDR notation".to_owned())?;
             if net != net.trunc() {
                 return Err(format!("host bits are set, the network is {}", net.trunc()));
@@ -167,34 +167,34 @@ impl Reader<'_> {
     }
 
     /// `true` or `false`.
-    pub fn flag(&mut self, node: &Node, what: &str) -> Option<bool> {
+    pub fn flag(&mut self, node: &Node, field: &str) -> Option<bool> {
         match &node.value {
             Value::Scalar { text, plain: true } if text == "true" => Some(true),
             Value::Scalar { text, plain: true } if text == "false" => Some(false),
             _ => {
-                self.fail(node.at, format!("{what} is neither true nor false"), "write true or false");
+                self.fail(node.position, format!("{field} is neither true nor false"), "write true or false");
                 None
             }
         }
     }
 
     /// One of a few words.
-    pub fn choice<T: Copy>(&mut self, node: &Node, what: &str, words: &[(&str, T)]) -> Option<T> {
-        let text = self.text(node, what, 64)?;
-        if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
+    pub fn choice<T: Copy>(&mut self, node: &Node, field: &str, choices: &[(&str, T)]) -> Option<T> {
+        let text = self.text(node, field, 64)?;
+        if let Some((_, value)) = choices.iter().find(|(keyword, _)| *keyword == text) {
             return Some(*value);
         }
-        let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        self.fail(node.at, format!("{what} {text:?} is not known"), format!("write one of: {}", known.join(", ")));
+        let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
+        self.fail(node.position, format!("{field} {text:?} is not known"), format!("write one of: {}", known.join(", ")));
         None
     }
 
     /// The value of a key that must be there.
-    pub fn need<'n>(&mut self, map: &Map<'n>, name: &str, example: &str) -> Option<&'n Node> {
-        let found = map.get(name);
-        if found.is_none() {
-            self.fail(map.at, format!("key {name:?} is missing"), format!("add `{name}: {example}`"));
+    pub fn require<'n>(&mut self, map: &Map<'n>, name: &str, example: &str) -> Option<&'n Node> {
+        let node = map.get(name);
+        if node.is_none() {
+            self.fail(map.position, format!("key {name:?} is missing"), format!("add `{name}: {example}`"));
         }
-        found
+        node
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use super::{Reply, Request, SOCKET};
+use super::{AdminResponse, AdminRequest, SOCKET_NAME};
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -20,30 +20,30 @@ pub enum ClientError {
     },
     /// The conversation broke off.
     #[error("nova-agent went away before it answered; its log says why")]
-    Broken(#[source] io::Error),
+    Disconnected(#[source] io::Error),
     /// The agent said no.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// Sends `request` to the agent of `run_dir` and waits for its answer.
 ///
 /// # Errors
 /// When no agent answers, or when it refuses.
-pub fn ask(run_dir: &Path, request: &Request) -> Result<Reply, ClientError> {
-    let path = run_dir.join(SOCKET);
+pub fn send_request(run_dir: &Path, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
+    let path = run_dir.join(SOCKET_NAME);
     let mut stream = match UnixStream::connect(&path) {
         Ok(stream) => stream,
         Err(source) => return Err(ClientError::NotRunning { path, source }),
     };
-    let mut text = serde_json::to_string(request).map_err(|error| ClientError::Broken(error.into()))?;
+    let mut text = serde_json::to_string(request).map_err(|error| ClientError::Disconnected(error.into()))?;
     text.push('\n');
-    stream.write_all(text.as_bytes()).map_err(ClientError::Broken)?;
+    stream.write_all(text.as_bytes()).map_err(ClientError::Disconnected)?;
     let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line).map_err(ClientError::Broken)?;
-    let reply: Reply = serde_json::from_str(&line).map_err(|error| ClientError::Broken(error.into()))?;
-    match reply.error {
-        Some(error) if !reply.ok => Err(ClientError::Refused(error)),
-        _ => Ok(reply),
+    BufReader::new(stream).read_line(&mut line).map_err(ClientError::Disconnected)?;
+    let response: AdminResponse = serde_json::from_str(&line).map_err(|error| ClientError::Disconnected(error.into()))?;
+    match response.error {
+        Some(error) if !response.ok => Err(ClientError::Rejected(error)),
+        _ => Ok(response),
     }
 }

@@ -23,12 +23,12 @@ use crate::pods::{Phase, PodStatus};
 use crate::supervisors::SupervisorStatus;
 
 /// File name of the socket in the run dir.
-pub const SOCKET: &str = "novalet.sock";
+pub const SOCKET_NAME: &str = "novalet.sock";
 
 /// What an operator asks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Request {
+pub enum AdminRequest {
     /// Everything.
     Status,
     /// Drain a pod, stop its guest.
@@ -64,7 +64,7 @@ pub enum Request {
 
 /// What the agent answers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Reply {
+pub struct AdminResponse {
     /// Whether it was done.
     pub ok: bool,
     /// Why not, with what to do.
@@ -72,7 +72,7 @@ pub struct Reply {
     pub error: Option<String>,
     /// Answer to `status` and `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<Status>,
+    pub status: Option<NodeStatus>,
     /// Answer to `drain`, `restart` and `sandbox`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodStatus>,
@@ -80,7 +80,7 @@ pub struct Reply {
 
 /// The whole node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Status {
+pub struct NodeStatus {
     /// Process id of the agent.
     pub pid: u32,
     /// Kind of guests: `microvm`, `process`, `kata` or `none`.
@@ -90,12 +90,12 @@ pub struct Status {
     /// Its revision.
     pub revision: u64,
     /// Supervisors seen so far.
-    pub slots: Vec<Slot>,
+    pub slots: Vec<SlotStatus>,
     /// Supervisors that the agent runs itself.
     #[serde(default)]
     pub supervisors: Vec<SupervisorStatus>,
     /// The pods.
-    pub pods: Vec<Pod>,
+    pub pods: Vec<PodSummary>,
     /// Addresses that rest, with the milliseconds left.
     pub cooldown: BTreeMap<String, u64>,
     /// What is wrong with the placements file as it is now; the pods are as it was before.
@@ -112,7 +112,7 @@ pub struct Status {
 
 /// A supervisor instance.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Slot {
+pub struct SlotStatus {
     /// 0 is slot A, 1 is slot B.
     pub slot: u32,
     /// Workload of a dedicated instance.
@@ -132,17 +132,17 @@ pub struct Slot {
 
 /// A pod with what the supervisors say about it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Pod {
+pub struct PodSummary {
     /// The agent's view.
     #[serde(flatten)]
     pub status: PodStatus,
     /// The supervisors' view.
-    pub acks: Vec<Ack>,
+    pub acks: Vec<SlotAck>,
 }
 
 /// Last answer of a slot about a pod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Ack {
+pub struct SlotAck {
     /// Which slot.
     pub slot: u32,
     /// Workload of a dedicated instance.

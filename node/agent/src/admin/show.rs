@@ -3,32 +3,32 @@
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 
-use super::{Ack, Status};
+use super::{SlotAck, NodeStatus};
 use crate::delivery::SocketStatus;
 
 /// The node as text.
 #[must_use]
-pub fn text(status: &Status) -> String {
+pub fn format_status(status: &NodeStatus) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_BORDERS_ONLY);
     table.set_header(["pod", "workload", "address", "gen", "phase", "supervisor says", "why"]);
     for pod in &status.pods {
         let phase = format!("{:?}", pod.status.phase).to_lowercase();
-        let said: Vec<String> = pod.acks.iter().map(answer).collect();
+        let acks: Vec<String> = pod.acks.iter().map(format_ack).collect();
         table.add_row([
             pod.status.pod_uid.clone(),
             format!("{}.{}", pod.status.workload, pod.status.tenant),
             pod.status.workload_ip.clone(),
             pod.status.generation.to_string(),
             phase,
-            said.join("; "),
+            acks.join("; "),
             pod.status.reason.clone(),
         ]);
     }
     let mut lines = vec![table.to_string()];
     for pod in &status.pods {
-        let trouble = pod.status.socket.as_ref().and_then(SocketStatus::trouble);
-        lines.extend(trouble.map(|trouble| format!("{} is {trouble}", pod.status.pod_uid)));
+        let problem = pod.status.socket.as_ref().and_then(SocketStatus::rejection_message);
+        lines.extend(problem.map(|problem| format!("{} is {problem}", pod.status.pod_uid)));
     }
     for slot in &status.slots {
         let state = if slot.live { "connected" } else { "away" };
@@ -38,22 +38,22 @@ pub fn text(status: &Status) -> String {
             slot.slot, slot.applied, status.revision
         ));
     }
-    lines.extend(status.supervisors.iter().map(|own| match own.pid {
-        0 => format!("supervisor {} does not run: {}", own.name, own.reason),
-        pid => format!("supervisor {} runs as process {pid}, started again {} times", own.name, own.restarts),
+    lines.extend(status.supervisors.iter().map(|supervisor| match supervisor.pid {
+        0 => format!("supervisor {} does not run: {}", supervisor.name, supervisor.reason),
+        pid => format!("supervisor {} runs as process {pid}, started again {} times", supervisor.name, supervisor.restarts),
     }));
     if status.slots.is_empty() {
         lines.push("no supervisor has connected yet".to_owned());
     }
-    lines.extend(status.cooldown.iter().map(|(ip, left)| format!("address {ip} rests for {left} ms")));
-    lines.extend(status.lacks.iter().map(|lack| format!("cannot run workloads: {lack}")));
-    lines.extend(status.mistakes.iter().map(|mistake| format!("placements: {mistake}")));
+    lines.extend(status.cooldown.iter().map(|(ip, remaining)| format!("address {ip} rests for {remaining} ms")));
+    lines.extend(status.lacks.iter().map(|missing| format!("cannot run workloads: {missing}")));
+    lines.extend(status.mistakes.iter().map(|diagnostic| format!("placements: {diagnostic}")));
     lines.join("\n")
 }
 
-fn answer(ack: &Ack) -> String {
+fn format_ack(ack: &SlotAck) -> String {
     let phase = if ack.phase.is_empty() { "nothing yet" } else { &ack.phase };
-    let why = [ack.reason.as_str(), ack.message.as_str()].into_iter().filter(|text| !text.is_empty());
-    let why = why.collect::<Vec<_>>().join(": ");
-    if why.is_empty() { format!("{}: {phase}", ack.slot) } else { format!("{}: {phase} ({why})", ack.slot) }
+    let detail = [ack.reason.as_str(), ack.message.as_str()].into_iter().filter(|part| !part.is_empty());
+    let detail = detail.collect::<Vec<_>>().join(": ");
+    if detail.is_empty() { format!("{}: {phase}", ack.slot) } else { format!("{}: {phase} ({detail})", ack.slot) }
 }

@@ -7,54 +7,54 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::IdRange;
 
 /// 0 to 2 are the hypervisor, the loopback and the host; the highest stands for any.
-const GUESTS: IdRange = IdRange { first: 3, last: u32::MAX - 1 };
+const GUEST_CIDS: IdRange = IdRange { first: 3, last: u32::MAX - 1 };
 
 /// The CIDs.
 #[derive(Debug, Default)]
-pub struct Cids(Mutex<Given>);
+pub struct CidAllocator(Mutex<Allocations>);
 
 #[derive(Debug, Default)]
-struct Given {
+struct Allocations {
     by_pod: BTreeMap<String, u32>,
     last: Option<u32>,
 }
 
-impl Cids {
+impl CidAllocator {
     /// Gives the next boot of the pod a CID of its own. The first one is chosen at random, so that an agent which starts anew does not
     /// begin with those that the one before gave.
     ///
     /// # Errors
     /// When there is no randomness, or no CID left.
-    pub fn give(&self, pod_uid: &str) -> Result<u32, String> {
-        let mut given = self.lock();
-        let last = match given.last {
+    pub fn allocate(&self, pod_uid: &str) -> Result<u32, String> {
+        let mut state = self.lock();
+        let last = match state.last {
             Some(last) => last,
             None => getrandom::u32().map_err(|error| format!("no random CID: {error}"))?,
         };
-        let cid = GUESTS.next_free(Some(last), |cid| given.by_pod.values().any(|taken| *taken == cid));
+        let cid = GUEST_CIDS.next_free(Some(last), |cid| state.by_pod.values().any(|taken| *taken == cid));
         let cid = cid.ok_or("every CID is taken: drain some pods")?;
-        given.by_pod.insert(pod_uid.to_owned(), cid);
-        given.last = Some(cid);
+        state.by_pod.insert(pod_uid.to_owned(), cid);
+        state.last = Some(cid);
         Ok(cid)
     }
 
     /// The CID of the pod's guest, if it has one.
     #[must_use]
-    pub fn of(&self, pod_uid: &str) -> Option<u32> {
+    pub fn get(&self, pod_uid: &str) -> Option<u32> {
         self.lock().by_pod.get(pod_uid).copied()
     }
 
     /// Notes the CID that the pod's guest has already.
-    pub(crate) fn keep(&self, pod_uid: &str, cid: u32) {
+    pub(crate) fn reserve(&self, pod_uid: &str, cid: u32) {
         self.lock().by_pod.insert(pod_uid.to_owned(), cid);
     }
 
     /// The pod's guest is gone: its CID may be another one's when all others had their turn.
-    pub(crate) fn take_back(&self, pod_uid: &str) {
+    pub(crate) fn release(&self, pod_uid: &str) {
         self.lock().by_pod.remove(pod_uid);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Given> {
+    fn lock(&self) -> MutexGuard<'_, Allocations> {
         // Every change under the lock is complete before anything can panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -65,27 +65,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_guests_have_one_cid_and_none_is_given_again_at_once() {
-        let cids = Cids::default();
-        let mut seen = Vec::new();
+    fn allocates_unique_cids() {
+        let cids = CidAllocator::default();
+        let mut allocated = Vec::new();
         for boot in 0..100 {
-            seen.push(cids.give("a").expect("there are many"));
-            seen.push(cids.give(&format!("b{boot}")).expect("there are many"));
-            cids.take_back(&format!("b{boot}"));
+            allocated.push(cids.allocate("a").expect("there are many"));
+            allocated.push(cids.allocate(&format!("b{boot}")).expect("there are many"));
+            cids.release(&format!("b{boot}"));
         }
-        assert_eq!(cids.of("a"), seen.get(198).copied(), "that of its last boot");
-        assert_eq!(cids.of("b1"), None);
-        assert!(seen.iter().all(|cid| GUESTS.contains(*cid)));
-        seen.sort_unstable();
-        seen.dedup();
-        assert_eq!(seen.len(), 200);
+        assert_eq!(cids.get("a"), allocated.get(198).copied(), "that of its last boot");
+        assert_eq!(cids.get("b1"), None);
+        assert!(allocated.iter().all(|cid| GUEST_CIDS.contains(*cid)));
+        allocated.sort_unstable();
+        allocated.dedup();
+        assert_eq!(allocated.len(), 200);
     }
 
     #[test]
-    fn the_highest_cid_is_followed_by_the_lowest_that_is_free() {
-        let cids = Cids::default();
-        cids.keep("kept", GUESTS.first);
-        cids.lock().last = Some(GUESTS.last);
-        assert_eq!(cids.give("a"), Ok(GUESTS.first + 1));
+    fn wraps_to_lowest_free_cid() {
+        let cids = CidAllocator::default();
+        cids.reserve("kept", GUEST_CIDS.first);
+        cids.lock().last = Some(GUEST_CIDS.last);
+        assert_eq!(cids.allocate("a"), Ok(GUEST_CIDS.first + 1));
     }
 }

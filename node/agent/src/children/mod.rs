@@ -30,13 +30,13 @@ use serde_json::Value;
 
 use crate::history::now_ms;
 
-pub use cids::Cids;
-pub use marks::Marks;
+pub use cids::CidAllocator;
+pub use marks::ProcessMarkers;
 pub use options::{ChildOptions, IdRange};
-pub use owned::Owned;
-pub use process::Process;
-pub use records::Records;
-pub use users::Users;
+pub use owned::ManagedProcess;
+pub use process::ProcessRecord;
+pub use records::RecordStore;
+pub use users::UidAllocator;
 
 /// What the next agent must know of a pod. It holds the boot token, so it is neither shown nor readable for others.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -45,11 +45,11 @@ pub struct PodRecord {
     /// Its last generation.
     pub generation: u64,
     /// What shall become of it; none: it is to go.
-    pub placed: Option<Placed>,
+    pub placed: Option<DesiredPlacement>,
     /// Its boot, while its guest runs.
     pub boot: Option<BootRecord>,
     /// The processes of its guest.
-    pub processes: Vec<Process>,
+    pub processes: Vec<ProcessRecord>,
 }
 
 impl PodRecord {
@@ -61,7 +61,7 @@ impl PodRecord {
 
 /// What shall become of a pod.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Placed {
+pub struct DesiredPlacement {
     /// Its placement, as a file of its own.
     pub placement: Value,
     /// Whether an operator has drained it.
@@ -91,53 +91,53 @@ pub struct BootRecord {
 
 /// What all pods share of this.
 #[derive(Debug)]
-pub struct Children {
+pub struct ChildRegistry {
     /// Whether they outlive us.
-    pub are_kept: bool,
+    pub outlive_agent: bool,
     /// Marks of those that do.
-    pub marks: Marks,
+    pub markers: ProcessMarkers,
     /// What is written down of each pod.
-    pub pods: Records<PodRecord>,
+    pub pods: RecordStore<PodRecord>,
     /// Users of the VMMs.
-    pub users: Users,
+    pub users: UidAllocator,
     /// CIDs of the guests, where supervisors know them by that.
-    pub cids: Cids,
+    pub cids: CidAllocator,
 }
 
-impl Children {
+impl ChildRegistry {
     /// Begins with what an agent before us has left in `run_dir`, which it returns.
     ///
     /// # Errors
     /// When it cannot be read or written.
     pub fn open(run_dir: &Path, options: &ChildOptions) -> io::Result<(Self, BTreeMap<String, PodRecord>)> {
-        let (pods, mut left) = Records::<PodRecord>::open(&run_dir.join("state/pods"), true)?;
-        for record in left.values_mut().filter(|record| record.is_blank()) {
+        let (pods, mut previous) = RecordStore::<PodRecord>::open(&run_dir.join("state/pods"), true)?;
+        for record in previous.values_mut().filter(|record| record.is_blank()) {
             // Supervisors may know its last generation. The time is above whatever was counted; in seconds, so that it fits into files.
             record.generation = now_ms() / 1000;
         }
-        let (marks, users) = (Marks::new(run_dir), Users::new(options.vmm_users, std::env::current_exe()?));
-        Ok((Self { are_kept: options.keep, marks, pods, users, cids: Cids::default() }, left))
+        let (markers, users) = (ProcessMarkers::new(run_dir), UidAllocator::new(options.vmm_users, std::env::current_exe()?));
+        Ok((Self { outlive_agent: options.keep, markers, pods, users, cids: CidAllocator::default() }, previous))
     }
 
     /// The guest of a pod is about to start, and has no CID yet. What is left of a former boot that failed is on its way out.
-    pub(crate) fn guest_starts(&self, pod_uid: &str, generation: u64) {
-        self.cids.take_back(pod_uid);
-        self.pods.change(pod_uid, |pod| {
+    pub(crate) fn on_guest_start(&self, pod_uid: &str, generation: u64) {
+        self.cids.release(pod_uid);
+        self.pods.update(pod_uid, |pod| {
             pod.generation = generation;
-            pod.processes.retain(Process::runs);
+            pod.processes.retain(ProcessRecord::is_running);
         });
     }
 
     /// The guest of a pod has ended.
-    pub(crate) fn guest_ended(&self, pod_uid: &str) {
-        self.pods.change(pod_uid, |pod| {
+    pub(crate) fn on_guest_exit(&self, pod_uid: &str) {
+        self.pods.update(pod_uid, |pod| {
             pod.boot = None;
             pod.processes.clear();
         });
     }
 
     /// A pod has gone. Its record stays if somebody still wants it, as after the end of the whole agent.
-    pub(crate) fn pod_has_gone(&self, pod_uid: &str) {
-        self.pods.forget_if(pod_uid, |pod| pod.placed.is_none());
+    pub(crate) fn on_pod_removed(&self, pod_uid: &str) {
+        self.pods.remove_if(pod_uid, |pod| pod.placed.is_none());
     }
 }

@@ -40,9 +40,9 @@ impl IdRange {
     }
 
     /// The first number that is not taken, looked for behind `last_given`, so that a user is used again as late as possible.
-    pub(crate) fn next_free(&self, last_given: Option<u32>, is_taken: impl Fn(u32) -> bool) -> Option<u32> {
+    pub(crate) fn next_free(&self, last_allocated: Option<u32>, is_taken: impl Fn(u32) -> bool) -> Option<u32> {
         let start =
-            last_given.filter(|last| self.contains(*last) && *last < self.last).map_or(self.first, |last| last + 1);
+            last_allocated.filter(|last| self.contains(*last) && *last < self.last).map_or(self.first, |last| last + 1);
         (start..=self.last).chain(self.first..start).find(|id| !is_taken(*id))
     }
 }
@@ -52,9 +52,9 @@ impl FromStr for IdRange {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parsed = text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
-        let wrong = || "write the first and the last number, such as 70000-70999; 0 is root's".to_owned();
+        let invalid = || "write the first and the last number, such as 70000-70999; 0 is root's".to_owned();
         let (first, last) =
-            parsed.filter(|(first, last)| 0 < *first && first <= last && *last < u32::MAX).ok_or_else(wrong)?;
+            parsed.filter(|(first, last)| 0 < *first && first <= last && *last < u32::MAX).ok_or_else(invalid)?;
         Ok(Self { first, last })
     }
 }
@@ -64,10 +64,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_of_users_never_has_root() {
+    fn rejects_root_and_malformed_ranges() {
         assert_eq!("5-7".parse::<IdRange>(), Ok(IdRange { first: 5, last: 7 }));
-        for wrong in ["", "5", "7-5", "0-5", "5-4294967295", "a-b", "-5"] {
-            assert!(wrong.parse::<IdRange>().is_err(), "{wrong:?}");
+        for invalid in ["", "5", "7-5", "0-5", "5-4294967295", "a-b", "-5"] {
+            assert!(invalid.parse::<IdRange>().is_err(), "{invalid:?}");
         }
     }
 }

@@ -15,20 +15,20 @@ use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
 use tokio::sync::{oneshot, watch};
 
-use super::{Marks, Process};
+use super::{ProcessMarkers, ProcessRecord};
 use crate::launch::Launch;
 
 /// A process with a name, watched by a task. Dropping it ends the process.
 #[derive(Debug)]
-pub struct Owned {
+pub struct ManagedProcess {
     name: String,
     pid: u32,
     log: PathBuf,
     stop: Option<oneshot::Sender<()>>,
-    end: watch::Receiver<Option<String>>,
+    exit_rx: watch::Receiver<Option<String>>,
 }
 
-impl Owned {
+impl ManagedProcess {
     /// Starts `launch` through our own program `self_exe`, which gives it its namespaces and ties its life to ours.
     /// What it says goes to `log`. A child that shall outlive us begins only after `write_down`.
     ///
@@ -39,60 +39,60 @@ impl Owned {
         self_exe: &Path,
         launch: &Launch,
         log: &Path,
-        marks: &Marks,
-        write_down: impl FnOnce(Process),
+        markers: &ProcessMarkers,
+        persist: impl FnOnce(ProcessRecord),
     ) -> io::Result<Self> {
         let out = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
-        let (mut word, waiting) = UnixStream::pair()?;
+        let (mut release_tx, release_rx) = UnixStream::pair()?;
         let child = Command::new(self_exe)
             .args(launch.to_args())
-            .stdin(if launch.outlives_us() { Stdio::from(OwnedFd::from(waiting)) } else { Stdio::null() })
+            .stdin(if launch.is_detached() { Stdio::from(OwnedFd::from(release_rx)) } else { Stdio::null() })
             .stdout(out.try_clone()?)
             .stderr(out)
-            .kill_on_drop(!launch.outlives_us())
+            .kill_on_drop(!launch.is_detached())
             .spawn()?;
         let pid = child.id().unwrap_or_default();
-        let mut mark = None;
-        if launch.outlives_us() {
+        let mut marker = None;
+        if launch.is_detached() {
             // If it has ended already, its log says why.
-            if let Some(process) = Process::running(name, pid, log.to_owned()) {
-                mark = Some(marks.set(&process));
-                write_down(process);
+            if let Some(process) = ProcessRecord::from_pid(name, pid, log.to_owned()) {
+                marker = Some(markers.create(&process));
+                persist(process);
             }
-            let _ = word.write_all(b"!");
+            let _ = release_tx.write_all(b"!");
         }
-        let patience = launch.patience();
-        Ok(Self::watched(name, pid, log, |stop| async move {
-            let how = reap(child, stop, patience).await;
-            if let Some(mark) = mark {
-                let _ = std::fs::remove_file(mark);
+        let grace_period = launch.grace_period();
+        Ok(Self::with_monitor(name, pid, log, |stop| async move {
+            let exit_status = reap(child, stop, grace_period).await;
+            if let Some(marker) = marker {
+                let _ = std::fs::remove_file(marker);
             }
-            how
+            exit_status
         }))
     }
 
     /// Takes over a process that an agent before us has started; none: it has ended.
     #[must_use]
-    pub fn adopt(process: &Process, patience: Duration) -> Option<Self> {
-        let handle = process.open()?;
-        Some(Self::watched(&process.name, process.pid, &process.log, |stop| watch_over(handle, stop, patience)))
+    pub fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
+        let handle = process.open_pidfd()?;
+        Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| monitor_pidfd(handle, stop, grace_period)))
     }
 
     /// Something that ends when `watch` returns, which says how. `watch` ends it when it is told to stop.
-    pub(crate) fn watched<T: Future<Output = String> + Send + 'static>(
+    pub(crate) fn with_monitor<T: Future<Output = String> + Send + 'static>(
         name: &str,
         pid: u32,
         log: &Path,
-        watch: impl FnOnce(oneshot::Receiver<()>) -> T,
+        monitor: impl FnOnce(oneshot::Receiver<()>) -> T,
     ) -> Self {
         let (stop, stopped) = oneshot::channel();
-        let (ended, end) = watch::channel(None);
-        let watch = watch(stopped);
+        let (exit_tx, exit_rx) = watch::channel(None);
+        let monitor = monitor(stopped);
         tokio::spawn(async move {
-            let how = watch.await;
-            let _ = ended.send(Some(how));
+            let exit_status = monitor.await;
+            let _ = exit_tx.send(Some(exit_status));
         });
-        Self { name: name.to_owned(), pid, log: log.to_path_buf(), stop: Some(stop), end }
+        Self { name: name.to_owned(), pid, log: log.to_path_buf(), stop: Some(stop), exit_rx }
     }
 
     /// What the process is.
@@ -109,15 +109,15 @@ impl Owned {
 
     /// How it ended, if it did.
     #[must_use]
-    pub fn ended(&self) -> Option<String> {
-        self.end.borrow().as_ref().map(|how| format!("{} ended ({how}), see {}", self.name, self.log.display()))
+    pub fn exit_message(&self) -> Option<String> {
+        self.exit_rx.borrow().as_ref().map(|exit_status| format!("{} ended ({exit_status}), see {}", self.name, self.log.display()))
     }
 
     /// Waits until it has ended.
     pub async fn wait(&self) -> String {
-        let mut end = self.end.clone();
-        let _ = end.wait_for(Option::is_some).await;
-        self.ended().unwrap_or_else(|| format!("{} is gone", self.name))
+        let mut exit_rx = self.exit_rx.clone();
+        let _ = exit_rx.wait_for(Option::is_some).await;
+        self.exit_message().unwrap_or_else(|| format!("{} is gone", self.name))
     }
 
     /// Asks it to end, then makes it, and reaps it.
@@ -125,11 +125,11 @@ impl Owned {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }
-        let _ = self.end.wait_for(Option::is_some).await;
+        let _ = self.exit_rx.wait_for(Option::is_some).await;
     }
 }
 
-async fn reap(mut child: Child, stop: oneshot::Receiver<()>, patience: Duration) -> String {
+async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Duration) -> String {
     tokio::select! {
         status = child.wait() => return describe(status),
         _ = stop => {}
@@ -138,26 +138,26 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, patience: Duration)
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
     }
-    if let Ok(status) = tokio::time::timeout(patience, child.wait()).await {
+    if let Ok(status) = tokio::time::timeout(grace_period, child.wait()).await {
         return describe(status);
     }
     let _ = child.start_kill();
     describe(child.wait().await)
 }
 
-async fn watch_over(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, patience: Duration) -> String {
+async fn monitor_pidfd(process: AsyncFd<OwnedFd>, stop: oneshot::Receiver<()>, grace_period: Duration) -> String {
     // How it ended is told to its parent alone.
-    let how = "nobody knows how: it was started before this agent".to_owned();
+    let exit_status = "nobody knows how: it was started before this agent".to_owned();
     tokio::select! {
-        _ = process.readable() => return how,
+        _ = process.readable() => return exit_status,
         _ = stop => {}
     }
     let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::TERM);
-    if tokio::time::timeout(patience, process.readable()).await.is_err() {
+    if tokio::time::timeout(grace_period, process.readable()).await.is_err() {
         let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::KILL);
         let _ = process.readable().await;
     }
-    how
+    exit_status
 }
 
 fn describe(status: io::Result<std::process::ExitStatus>) -> String {
@@ -168,28 +168,28 @@ fn describe(status: io::Result<std::process::ExitStatus>) -> String {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn sleeper() -> (std::process::Child, Process) {
+    fn spawn_idle() -> (std::process::Child, ProcessRecord) {
         let child = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().expect("starts");
-        let process = Process::running("sleep", child.id(), PathBuf::from("its.log")).expect("it runs");
+        let process = ProcessRecord::from_pid("sleep", child.id(), PathBuf::from("its.log")).expect("it runs");
         (child, process)
     }
 
     #[tokio::test]
-    async fn what_another_agent_has_started_is_stopped_and_its_end_is_noticed() {
-        let (mut child, process) = sleeper();
-        let mut owned = Owned::adopt(&process, PATIENCE).expect("it runs");
-        assert_eq!((owned.pid(), owned.ended()), (child.id(), None));
-        owned.stop().await;
+    async fn stops_and_monitors_adopted_process() {
+        let (mut child, process) = spawn_idle();
+        let mut managed = ManagedProcess::adopt(&process, TIMEOUT).expect("it runs");
+        assert_eq!((managed.pid(), managed.exit_message()), (child.id(), None));
+        managed.stop().await;
         assert!(child.wait().expect("reaped").to_string().contains("15"));
 
-        let (mut child, process) = sleeper();
-        let owned = Owned::adopt(&process, PATIENCE).expect("it runs");
+        let (mut child, process) = spawn_idle();
+        let managed = ManagedProcess::adopt(&process, TIMEOUT).expect("it runs");
         child.kill().expect("killed");
-        let how = tokio::time::timeout(PATIENCE, owned.wait()).await.expect("noticed");
-        assert!(how.starts_with("sleep ended") && how.contains("its.log"), "{how}");
+        let exit_status = tokio::time::timeout(TIMEOUT, managed.wait()).await.expect("noticed");
+        assert!(exit_status.starts_with("sleep ended") && exit_status.contains("its.log"), "{exit_status}");
         child.wait().expect("reaped");
-        assert!(Owned::adopt(&process, PATIENCE).is_none());
+        assert!(ManagedProcess::adopt(&process, TIMEOUT).is_none());
     }
 }

@@ -5,29 +5,29 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::IdRange;
-use crate::launch::leave_nobody;
+use crate::launch::vacate_uid;
 
 /// The users.
 #[derive(Debug)]
-pub struct Users {
+pub struct UidAllocator {
     /// None: VMMs run as we do.
     range: Option<IdRange>,
     /// Our own program, which ends what VMMs have left behind.
     self_exe: PathBuf,
-    given: Mutex<Given>,
+    state: Mutex<Allocations>,
 }
 
 #[derive(Debug, Default)]
-struct Given {
+struct Allocations {
     by_pod: BTreeMap<String, u32>,
     last: Option<u32>,
 }
 
-impl Users {
+impl UidAllocator {
     /// Gives users out of `range`, or none at all.
     #[must_use]
     pub fn new(range: Option<IdRange>, self_exe: PathBuf) -> Self {
-        Self { range, self_exe, given: Mutex::default() }
+        Self { range, self_exe, state: Mutex::default() }
     }
 
     /// The user for the next boot of the pod, which stays the same until it is taken back; none: its VMM runs as we do. Nobody else runs as
@@ -35,42 +35,42 @@ impl Users {
     ///
     /// # Errors
     /// When all are taken, or somebody may be left of those who had it before. The next try gets another one then.
-    pub async fn give(&self, pod_uid: &str) -> Result<Option<u32>, String> {
+    pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, String> {
         let Some(user) = self.choose(pod_uid)? else { return Ok(None) };
-        if let Err(why) = leave_nobody(&self.self_exe, user).await {
+        if let Err(error) = vacate_uid(&self.self_exe, user).await {
             self.lock().by_pod.remove(pod_uid);
-            return Err(why);
+            return Err(error);
         }
         Ok(Some(user))
     }
 
     fn choose(&self, pod_uid: &str) -> Result<Option<u32>, String> {
         let Some(range) = self.range else { return Ok(None) };
-        let mut given = self.lock();
-        if let Some(user) = given.by_pod.get(pod_uid) {
+        let mut state = self.lock();
+        if let Some(user) = state.by_pod.get(pod_uid) {
             return Ok(Some(*user));
         }
-        let user = range.next_free(given.last, |user| given.by_pod.values().any(|taken| *taken == user));
+        let user = range.next_free(state.last, |user| state.by_pod.values().any(|taken| *taken == user));
         let user = user.ok_or("every user for VMMs is taken: widen --vmm-users")?;
-        given.by_pod.insert(pod_uid.to_owned(), user);
-        given.last = Some(user);
+        state.by_pod.insert(pod_uid.to_owned(), user);
+        state.last = Some(user);
         Ok(Some(user))
     }
 
     /// The user that the pod's VMM was given, if any.
     #[must_use]
-    pub fn of(&self, pod_uid: &str) -> Option<u32> {
+    pub fn get(&self, pod_uid: &str) -> Option<u32> {
         self.lock().by_pod.get(pod_uid).copied()
     }
 
     /// The user that supervisors see when the pod's guest dials.
     #[must_use]
-    pub fn seen(&self, pod_uid: &str) -> u32 {
-        self.of(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
+    pub fn peer_uid(&self, pod_uid: &str) -> u32 {
+        self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }
 
     /// Notes the user of a VMM that runs already. Says whether it may go on as that one.
-    pub(crate) fn keep(&self, pod_uid: &str, user: Option<u32>) -> bool {
+    pub(crate) fn reserve(&self, pod_uid: &str, user: Option<u32>) -> bool {
         match (self.range, user) {
             (None, None) => true,
             (Some(range), Some(user)) if range.contains(user) => {
@@ -82,17 +82,17 @@ impl Users {
     }
 
     /// The pod is gone, and so is what its VMM has left behind: its user may become another one's.
-    pub(crate) async fn take_back(&self, pod_uid: &str) {
-        let Some(user) = self.of(pod_uid) else { return };
-        if let Err(why) = leave_nobody(&self.self_exe, user).await {
-            tracing::warn!(pod = pod_uid, "{why}");
+    pub(crate) async fn release(&self, pod_uid: &str) {
+        let Some(user) = self.get(pod_uid) else { return };
+        if let Err(error) = vacate_uid(&self.self_exe, user).await {
+            tracing::warn!(pod = pod_uid, "{error}");
         }
         self.lock().by_pod.remove(pod_uid);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Given> {
+    fn lock(&self) -> MutexGuard<'_, Allocations> {
         // Every change under the lock is complete before anything can panic.
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -103,31 +103,31 @@ mod tests {
     const RANGE: IdRange = IdRange { first: 10, last: 12 };
 
     #[tokio::test]
-    async fn each_pod_has_a_user_of_its_own_and_one_that_was_given_back_is_used_again_last() {
-        let users = Users::new(Some(RANGE), "/bin/true".into());
+    async fn reuses_released_uids_last() {
+        let users = UidAllocator::new(Some(RANGE), "/bin/true".into());
         for (pod, user) in [("a", 10), ("b", 11), ("a", 10)] {
-            assert_eq!(users.give(pod).await, Ok(Some(user)));
+            assert_eq!(users.allocate(pod).await, Ok(Some(user)));
         }
-        users.take_back("a").await;
-        assert_eq!((users.give("c").await, users.give("d").await), (Ok(Some(12)), Ok(Some(10))));
-        assert!(users.give("e").await.expect_err("all are taken").contains("--vmm-users"));
-        assert_eq!(users.seen("b"), 11);
-        assert!(users.keep("b", Some(11)) && !users.keep("x", Some(13)) && !users.keep("x", None));
+        users.release("a").await;
+        assert_eq!((users.allocate("c").await, users.allocate("d").await), (Ok(Some(12)), Ok(Some(10))));
+        assert!(users.allocate("e").await.expect_err("all are taken").contains("--vmm-users"));
+        assert_eq!(users.peer_uid("b"), 11);
+        assert!(users.reserve("b", Some(11)) && !users.reserve("x", Some(13)) && !users.reserve("x", None));
     }
 
     #[tokio::test]
-    async fn a_user_whose_processes_do_not_end_is_nobodys() {
-        let users = Users::new(Some(RANGE), "/bin/false".into());
+    async fn skips_uid_that_cannot_be_vacated() {
+        let users = UidAllocator::new(Some(RANGE), "/bin/false".into());
         for user in [10, 11] {
-            assert!(users.give("a").await.expect_err("nobody ends them").contains(&format!("user {user}:")));
-            assert_eq!(users.of("a"), None);
+            assert!(users.allocate("a").await.expect_err("nobody ends them").contains(&format!("user {user}:")));
+            assert_eq!(users.get("a"), None);
         }
     }
 
     #[tokio::test]
-    async fn without_a_range_vmms_run_as_the_agent() {
-        let users = Users::new(None, "/bin/false".into());
-        assert_eq!(users.give("a").await, Ok(None));
-        assert_eq!(users.seen("a"), nix::unistd::geteuid().as_raw());
+    async fn uses_agent_uid_without_range() {
+        let users = UidAllocator::new(None, "/bin/false".into());
+        assert_eq!(users.allocate("a").await, Ok(None));
+        assert_eq!(users.peer_uid("a"), nix::unistd::geteuid().as_raw());
     }
 }

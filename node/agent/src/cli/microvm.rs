@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use nova_images::Machine;
 
-use crate::guest::{Accel, Vsock};
+use crate::guest::{Accel, VsockBackend};
 
 /// Who serves the vsock of microVMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -102,10 +102,10 @@ impl VmOptions {
     ///
     /// # Errors
     /// When that is a program, which is not named and not found.
-    pub fn vsock(&self) -> anyhow::Result<Vsock> {
+    pub fn vsock(&self) -> anyhow::Result<VsockBackend> {
         match self.vsock {
-            VsockKind::Device => self.vhost_device_vsock().map(Vsock::Device),
-            VsockKind::Kernel => Ok(Vsock::Kernel),
+            VsockKind::Device => self.vhost_device_vsock().map(VsockBackend::Device),
+            VsockKind::Kernel => Ok(VsockBackend::Kernel),
         }
     }
 
@@ -115,8 +115,8 @@ impl VmOptions {
         }
         let path = std::env::var_os("PATH").unwrap_or_default();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cargo/bin"));
-        let mut folders = std::env::split_paths(&path).chain(home);
-        let found = folders.find_map(|folder| Some(folder.join("vhost-device-vsock")).filter(|path| path.exists()));
+        let mut dirs = std::env::split_paths(&path).chain(home);
+        let found = dirs.find_map(|dir| Some(dir.join("vhost-device-vsock")).filter(|path| path.exists()));
         found.context("no vhost-device-vsock: `cargo install vhost-device-vsock --version 0.3.0 --locked`, or name it with --vhost-device-vsock")
     }
 }

@@ -10,7 +10,7 @@ use nova_proto::link;
 use crate::children::ChildOptions;
 use crate::conform::ConformOptions;
 use crate::controller::ControllerOptions;
-use crate::dedicated::Instance;
+use crate::dedicated::DedicatedInstance;
 use crate::guest::KataOptions;
 use crate::net::flows::SwitchOptions;
 use crate::supervisors::SupervisorOptions;
@@ -37,7 +37,7 @@ pub enum Command {
         json: bool,
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Wait until all pods, or one, are in a phase; exit 1 when they are not there in time.
     Wait {
@@ -51,7 +51,7 @@ pub enum Command {
         timeout: u64,
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Drain a pod and stop its guest; returns when that is done.
     Drain {
@@ -59,7 +59,7 @@ pub enum Command {
         pod_uid: String,
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Drain a pod and start its guest anew, one generation higher.
     Restart {
@@ -67,7 +67,7 @@ pub enum Command {
         pod_uid: String,
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Say which sandbox of Kata Containers a pod has; returns when its containers may start. If it fails, destroy the sandbox.
     Sandbox {
@@ -77,13 +77,13 @@ pub enum Command {
         sandbox: String,
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Drain everything and end the agent.
     Stop {
         /// Which agent.
         #[command(flatten)]
-        agent: AgentFolder,
+        agent: AgentDir,
     },
     /// Check a placements file and print every mistake.
     Check {
@@ -120,7 +120,7 @@ pub enum Command {
 
 /// Which agent to talk to.
 #[derive(Debug, Args)]
-pub struct AgentFolder {
+pub struct AgentDir {
     /// Run dir of the agent.
     #[arg(long, default_value = "/run/nova-agent")]
     pub run_dir: PathBuf,
@@ -192,7 +192,7 @@ pub struct RunOptions {
     /// The supervisor of one workload: the user and group that it runs as, and the socket where it gets its endpoints, SVIDs and
     /// credentials. May be repeated.
     #[arg(long, value_name = "WORKLOAD=UID:GID:SOCKET")]
-    pub dedicated: Vec<Instance>,
+    pub dedicated: Vec<DedicatedInstance>,
     /// Admin socket of SPIRE's agent: where the SVIDs of dedicated pods come from.
     #[arg(long)]
     pub spire_socket: Option<PathBuf>,
@@ -228,7 +228,7 @@ pub struct RunOptions {
     pub supervisors: SupervisorOptions,
     /// Who places pods, if no file does.
     #[command(flatten)]
-    pub upward: ControllerOptions,
+    pub controller_options: ControllerOptions,
     /// Pods of Kata Containers.
     #[command(flatten)]
     pub kata: KataOptions,

@@ -4,40 +4,40 @@ use std::time::Duration;
 
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, Phase, State};
 
-use super::options::Play;
+use super::options::Scenario;
 
 /// How long SVID, health check and drain take here: an agent that does not wait for the answer is found out.
-const PAUSE: Duration = Duration::from_millis(300);
+const STEP_DELAY: Duration = Duration::from_millis(300);
 
 /// An answer, and how long after the order it comes.
-type Answer = (Duration, EndpointStatus);
+type DelayedStatus = (Duration, EndpointStatus);
 
 /// The answers to an endpoint that is new or has changed.
-pub(super) fn to_endpoint(endpoint: &Endpoint, plays: &[Play]) -> Vec<Answer> {
-    let answer = |after, phase, reason| (after, status(&endpoint.pod_uid, endpoint.generation, phase, reason));
+pub(super) fn for_endpoint(endpoint: &Endpoint, scenarios: &[Scenario]) -> Vec<DelayedStatus> {
+    let delayed = |delay, phase, reason| (delay, status(&endpoint.pod_uid, endpoint.generation, phase, reason));
     let now = Duration::ZERO;
     if endpoint.state() == State::Draining {
-        let mut answers = vec![answer(now, Phase::DrainingNow, "ordered")];
-        if !plays.contains(&Play::NeverDrained) {
-            answers.push(answer(PAUSE, Phase::Drained, "ordered"));
+        let mut statuses = vec![delayed(now, Phase::DrainingNow, "ordered")];
+        if !scenarios.contains(&Scenario::NeverDrained) {
+            statuses.push(delayed(STEP_DELAY, Phase::Drained, "ordered"));
         }
-        return answers;
+        return statuses;
     }
-    if plays.contains(&Play::NoSvid) {
-        let waits = answer(now, Phase::Waiting, "waiting_for_svid");
-        return vec![waits, answer(PAUSE, Phase::Waiting, "svid_timeout")];
+    if scenarios.contains(&Scenario::NoSvid) {
+        let waiting = delayed(now, Phase::Waiting, "waiting_for_svid");
+        return vec![waiting, delayed(STEP_DELAY, Phase::Waiting, "svid_timeout")];
     }
-    if plays.contains(&Play::NeverHealthy) {
-        return vec![answer(now, Phase::SvidReady, "guest_refused")];
+    if scenarios.contains(&Scenario::NeverHealthy) {
+        return vec![delayed(now, Phase::SvidReady, "guest_refused")];
     }
     match endpoint.state() {
-        State::Ready => vec![answer(now, Phase::Serving, "")],
-        _ => vec![answer(now, Phase::SvidReady, "guest_refused"), answer(PAUSE, Phase::Healthy, "waiting_for_order")],
+        State::Ready => vec![delayed(now, Phase::Serving, "")],
+        _ => vec![delayed(now, Phase::SvidReady, "guest_refused"), delayed(STEP_DELAY, Phase::Healthy, "waiting_for_order")],
     }
 }
 
 /// The answer to a removal.
-pub(super) fn to_removal(key: &EndpointKey) -> Answer {
+pub(super) fn for_removal(key: &EndpointKey) -> DelayedStatus {
     (Duration::ZERO, status(&key.pod_uid, key.generation, Phase::Drained, "ordered"))
 }
 

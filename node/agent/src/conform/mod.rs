@@ -20,13 +20,13 @@ use std::process::ExitCode;
 use nova_daemon::terminal;
 use serde::Serialize;
 
-pub use self::options::{ConformOptions, Play};
+pub use self::options::{ConformOptions, Scenario};
 pub use self::rules::{Outcome, Rule, Verdict};
-use player::Player;
+use player::Simulator;
 
 /// What came of it all.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct ConformanceReport {
     /// Whether no rule was broken, and with `--complete` every one mattered.
     pub ok: bool,
     /// Every rule.
@@ -38,8 +38,8 @@ pub struct Report {
 /// # Errors
 /// When the agent cannot be reached, or nobody can read the answer.
 pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
-    let report = watch(options).await?;
-    let text = if options.json { format!("{}\n", serde_json::to_string(&report)?) } else { table(&report) };
+    let report = check_agent(options).await?;
+    let text = if options.json { format!("{}\n", serde_json::to_string(&report)?) } else { render_table(&report) };
     terminal::print(&text)?;
     Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -48,17 +48,17 @@ pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
 ///
 /// # Errors
 /// When the agent cannot be reached.
-pub async fn watch(options: &ConformOptions) -> anyhow::Result<Report> {
-    let rules = Player::new(options).play().await?;
-    let is_wrong = |verdict: &Verdict| match verdict.outcome {
+pub async fn check_agent(options: &ConformOptions) -> anyhow::Result<ConformanceReport> {
+    let rules = Simulator::new(options).run().await?;
+    let is_failure = |verdict: &Verdict| match verdict.outcome {
         Outcome::Ok => false,
         Outcome::Broken => true,
         Outcome::NotSeen => options.complete,
     };
-    Ok(Report { ok: !rules.iter().any(is_wrong), rules })
+    Ok(ConformanceReport { ok: !rules.iter().any(is_failure), rules })
 }
 
-fn table(report: &Report) -> String {
+fn render_table(report: &ConformanceReport) -> String {
     let row = |verdict: &Verdict| {
         let outcome = match verdict.outcome {
             Outcome::Ok => "ok",

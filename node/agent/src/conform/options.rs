@@ -17,8 +17,8 @@ pub struct ConformOptions {
     #[arg(long, value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
     pub dedicated: String,
     /// What the supervisor does besides serving. May be repeated.
-    #[arg(long, value_enum, default_values_t = [Play::SecondSlot, Play::LostStream, Play::Restart])]
-    pub play: Vec<Play>,
+    #[arg(long, value_enum, default_values_t = [Scenario::SecondSlot, Scenario::LostStream, Scenario::Restart])]
+    pub play: Vec<Scenario>,
     /// Milliseconds that an address must rest between two pods.
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     pub cooldown_ms: u64,
@@ -38,7 +38,7 @@ pub struct ConformOptions {
 
 /// What a supervisor can go through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Play {
+pub enum Scenario {
     /// A second instance connects, and stays.
     SecondSlot,
     /// The stream breaks, and the same instance calls again at once.

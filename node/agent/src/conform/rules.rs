@@ -45,14 +45,14 @@ pub enum Rule {
 }
 
 /// What a rule says, what to do in an agent that breaks it, and how to bring about what it is about.
-struct Words {
+struct RuleText {
     title: &'static str,
     remedy: &'static str,
-    occasion: &'static str,
+    trigger: &'static str,
 }
 
-const fn words(title: &'static str, remedy: &'static str, occasion: &'static str) -> Words {
-    Words { title, remedy, occasion }
+const fn rule_text(title: &'static str, remedy: &'static str, trigger: &'static str) -> RuleText {
+    RuleText { title, remedy, trigger }
 }
 
 impl Rule {
@@ -77,88 +77,88 @@ impl Rule {
         Self::AddressRests,
     ];
 
-    fn words(self) -> Words {
-        const PLACE: &str = "place a pod";
-        const RESTART: &str = "restart a pod";
-        const REMOVE: &str = "remove a pod";
+    fn text(self) -> RuleText {
+        const PLACE_POD: &str = "place a pod";
+        const RESTART_POD: &str = "restart a pod";
+        const REMOVE_POD: &str = "remove a pod";
         match self {
-            Self::SnapshotFirst => words(
+            Self::SnapshotFirst => rule_text(
                 "a stream begins with a snapshot",
                 "send all endpoints first, also when there are none",
                 "connect",
             ),
-            Self::RevisionsGrow => words(
+            Self::RevisionsGrow => rule_text(
                 "revisions grow within a stream",
                 "count every change of the table, and send the count with it",
-                PLACE,
+                PLACE_POD,
             ),
-            Self::EpochStays => words(
+            Self::EpochStays => rule_text(
                 "the epoch never goes back",
                 "keep the epoch, or take the time of the agent's start for it; raise it when generations begin anew",
                 "connect",
             ),
-            Self::StreamStays => words(
+            Self::StreamStays => rule_text(
                 "the agent ends no stream",
                 "keep the stream open as long as the supervisor does, and take every acknowledgement of the protocol",
                 "play lost-stream or restart",
             ),
-            Self::LiveSlots => words(
+            Self::LiveSlots => rule_text(
                 "live_slots is the number of connected supervisors",
                 "when one comes or goes, tell all others with a snapshot: limits are divided by it",
-                PLACE,
+                PLACE_POD,
             ),
             Self::NothingTwice => {
-                words("nothing is sent twice", "send an endpoint when it has changed, and its removal once", PLACE)
+                rule_text("nothing is sent twice", "send an endpoint when it has changed, and its removal once", PLACE_POD)
             }
-            Self::WholeEndpoints => words(
+            Self::WholeEndpoints => rule_text(
                 "endpoints have what a supervisor needs",
                 "correct the field; a supervisor answers REJECTED with this reason",
-                PLACE,
+                PLACE_POD,
             ),
-            Self::OwnEndpoints => words(
+            Self::OwnEndpoints => rule_text(
                 "a supervisor hears of its own endpoints alone",
                 "send dedicated endpoints to the supervisor of their workload, and shared ones to all others",
-                PLACE,
+                PLACE_POD,
             ),
-            Self::ReadyAfterHealthy => words(
+            Self::ReadyAfterHealthy => rule_text(
                 "READY comes after HEALTHY",
                 "order READY when one supervisor has said HEALTHY in this generation: it has reached the app and has its SVID",
-                PLACE,
+                PLACE_POD,
             ),
-            Self::StateGoesForward => words(
+            Self::StateGoesForward => rule_text(
                 "states go forward within a generation",
                 "raise the generation to begin anew",
                 "place a pod, and wait until it is READY",
             ),
-            Self::FixedInGeneration => words(
+            Self::FixedInGeneration => rule_text(
                 "identity, address, image and guest stay within a generation",
                 "drain the pod, and send what has changed with a higher generation",
                 "place a pod, and wait until it is READY",
             ),
             Self::GenerationsGrow => {
-                words("a restart raises the generation", "count the boots of each pod, and keep the count", RESTART)
+                rule_text("a restart raises the generation", "count the boots of each pod, and keep the count", RESTART_POD)
             }
-            Self::FreshTokens => words(
+            Self::FreshTokens => rule_text(
                 "every boot has a token of its own",
                 "make 16 random bytes for each boot, and give them to guest and supervisor",
-                RESTART,
+                RESTART_POD,
             ),
-            Self::UntouchedByReconnect => words(
+            Self::UntouchedByReconnect => rule_text(
                 "a reconnect changes no endpoint",
                 "leave pods alone when a supervisor goes or comes, and send them as they are",
                 "play lost-stream or restart, with a pod",
             ),
-            Self::DrainingFirst => words(
+            Self::DrainingFirst => rule_text(
                 "DRAINING comes before the removal",
                 "order DRAINING first: what is removed is cut at once",
-                REMOVE,
+                REMOVE_POD,
             ),
-            Self::RemovedWhenDrained => words(
+            Self::RemovedWhenDrained => rule_text(
                 "the removal waits for DRAINED",
                 "remove the endpoint when every connected supervisor has said DRAINED, or its drain time is over",
-                REMOVE,
+                REMOVE_POD,
             ),
-            Self::AddressRests => words(
+            Self::AddressRests => rule_text(
                 "an address rests before another pod has it",
                 "keep the address back for a while after the removal: callers of the old pod still try it",
                 "remove a pod, and place another one on its address",
@@ -169,14 +169,14 @@ impl Rule {
 
 /// What was seen of the rules.
 #[derive(Debug, Default)]
-pub(super) struct Ledger(BTreeMap<Rule, Option<String>>);
+pub(super) struct RuleResults(BTreeMap<Rule, Option<String>>);
 
-impl Ledger {
+impl RuleResults {
     /// Notes an occasion on which `rule` was kept, or how it was `broken`. The first breach stays.
-    pub(super) fn judge(&mut self, rule: Rule, broken: Option<String>) {
-        let found = self.0.entry(rule).or_default();
-        if found.is_none() {
-            *found = broken;
+    pub(super) fn record(&mut self, rule: Rule, violation: Option<String>) {
+        let first_violation = self.0.entry(rule).or_default();
+        if first_violation.is_none() {
+            *first_violation = violation;
         }
     }
 
@@ -184,19 +184,19 @@ impl Ledger {
         self.0.len() == Rule::ALL.len()
     }
 
-    pub(super) fn has_breach(&self) -> bool {
+    pub(super) fn has_violation(&self) -> bool {
         self.0.values().any(Option::is_some)
     }
 
     pub(super) fn verdicts(&self) -> Vec<Verdict> {
         let verdict = |rule: Rule| {
-            let Words { title, remedy, occasion } = rule.words();
-            let (outcome, seen, remedy) = match self.0.get(&rule) {
-                None => (Outcome::NotSeen, String::new(), occasion),
+            let RuleText { title, remedy, trigger } = rule.text();
+            let (outcome, observed, remedy) = match self.0.get(&rule) {
+                None => (Outcome::NotSeen, String::new(), trigger),
                 Some(None) => (Outcome::Ok, String::new(), ""),
-                Some(Some(seen)) => (Outcome::Broken, seen.clone(), remedy),
+                Some(Some(observed)) => (Outcome::Broken, observed.clone(), remedy),
             };
-            Verdict { rule, title, outcome, seen, remedy }
+            Verdict { rule, title, outcome, seen: observed, remedy }
         };
         Rule::ALL.into_iter().map(verdict).collect()
     }
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rule_stands_in_the_page_for_node_agents() {
+    fn documents_every_rule() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
         let page = std::fs::read_to_string(page).expect("the page is there");
         for rule in Rule::ALL {

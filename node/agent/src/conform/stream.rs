@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use nova_daemon::grpc::Connector;
+use nova_daemon::grpc::UnixConnector;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use nova_proto::control::{EndpointUpdate, Hello, SupervisorAck};
@@ -16,41 +16,41 @@ use tonic::transport::{Channel, Endpoint};
 use super::options::ConformOptions;
 
 /// Longest time to connect.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest message in bytes, as for a supervisor.
-const MAX_MESSAGE: usize = 32 * 1024 * 1024;
+const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
 /// Acknowledgements under way.
-const ACKS: usize = 1024;
+const ACK_QUEUE_CAPACITY: usize = 1024;
 
 /// What comes from the agent: an update, or how the stream has ended.
 #[derive(Debug)]
-pub(super) struct Heard {
+pub(super) struct StreamEvent {
     pub(super) slot: u32,
     /// Which stream of the slot.
     pub(super) stream: u64,
-    pub(super) what: Result<EndpointUpdate, Status>,
+    pub(super) result: Result<EndpointUpdate, Status>,
 }
 
 /// An open stream. Dropping it ends it.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct SyncStream {
     pub(super) number: u64,
     acks: mpsc::Sender<SupervisorAck>,
     reader: JoinHandle<()>,
 }
 
-impl Stream {
+impl SyncStream {
     /// Connects and says hello; what the agent says goes to `heard`.
     pub(super) async fn open(
         options: &ConformOptions,
         slot: u32,
         number: u64,
-        heard: mpsc::Sender<Heard>,
+        events: mpsc::Sender<StreamEvent>,
     ) -> anyhow::Result<Self> {
         let socket = options.control_socket.clone();
         let uid = options.agent_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-        let connector = Connector::new(socket.clone(), uid, "name the user of the agent with --agent-uid");
-        let channel = Endpoint::from_static("http://novalet.invalid").connect_timeout(DEADLINE);
+        let connector = UnixConnector::new(socket.clone(), uid, "name the user of the agent with --agent-uid");
+        let channel = Endpoint::from_static("http://novalet.invalid").connect_timeout(CONNECT_TIMEOUT);
         let channel = channel.connect_with_connector(connector).await;
         let channel = channel.with_context(|| {
             format!(
@@ -58,7 +58,7 @@ impl Stream {
                 socket.display()
             )
         })?;
-        let (acks, outgoing) = mpsc::channel(ACKS);
+        let (acks, outgoing) = mpsc::channel(ACK_QUEUE_CAPACITY);
         let hello = Hello {
             instance: format!("conform-{number}"),
             slot,
@@ -68,37 +68,37 @@ impl Stream {
         };
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
         let reader = tokio::spawn(async move {
-            let Err(end) = read(channel, outgoing, slot, number, &heard).await else { return };
-            let _ = heard.send(Heard { slot, stream: number, what: Err(end) }).await;
+            let Err(status) = read_updates(channel, outgoing, slot, number, &events).await else { return };
+            let _ = events.send(StreamEvent { slot, stream: number, result: Err(status) }).await;
         });
         Ok(Self { number, acks, reader })
     }
 
     /// Says something. A stream that has ended is told by its reader.
-    pub(super) async fn say(&self, kind: Kind) {
+    pub(super) async fn send(&self, kind: Kind) {
         let _ = self.acks.send(SupervisorAck { kind: Some(kind) }).await;
     }
 }
 
-impl Drop for Stream {
+impl Drop for SyncStream {
     fn drop(&mut self) {
         self.reader.abort();
     }
 }
 
 /// Reads until nobody listens any more, or the stream ends.
-async fn read(
+async fn read_updates(
     channel: Channel,
     outgoing: mpsc::Receiver<SupervisorAck>,
     slot: u32,
     stream: u64,
-    heard: &mpsc::Sender<Heard>,
+    events: &mpsc::Sender<StreamEvent>,
 ) -> Result<(), Status> {
-    let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+    let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
     let mut updates = client.sync_endpoints(ReceiverStream::new(outgoing)).await?.into_inner();
     loop {
         let update = updates.message().await?.ok_or_else(|| Status::cancelled("the agent has ended the stream"))?;
-        if heard.send(Heard { slot, stream, what: Ok(update) }).await.is_err() {
+        if events.send(StreamEvent { slot, stream, result: Ok(update) }).await.is_err() {
             return Ok(());
         }
     }

@@ -6,24 +6,24 @@ use nova_proto::ids::WorkloadId;
 use nova_proto::node::assignments::Op;
 use nova_proto::node::{Assignments, PodAssignment, PodKey, Snapshot, SocketPolicy};
 
-use super::spec::{self, Mistaken};
-use crate::capability::Lack;
-use crate::failure::Failure;
+use super::spec::{self, InvalidPod};
+use crate::capability::MissingCapability;
+use crate::failure::FailureReason;
 use crate::placement::Placement;
 
 /// What breaks a stream. What is placed stays, and the controller is called again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum BadStream {
+pub(super) enum ProtocolError {
     /// The first message is not a snapshot.
     #[error("the stream does not start with a snapshot")]
     NoSnapshot,
     /// The revision does not grow.
-    #[error("revision {got} follows {last}; revisions must grow within a stream")]
+    #[error("revision {received} follows {last}; revisions must grow within a stream")]
     Revision {
         /// The revision before.
         last: u64,
         /// The revision that came.
-        got: u64,
+        received: u64,
     },
     /// No operation, or one that this build does not know: going on would lose it silently.
     #[error("revision {0} holds no operation that this version knows; update the agent")]
@@ -32,15 +32,15 @@ pub(super) enum BadStream {
 
 /// Why an assigned pod is not placed, or not as it is assigned now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct RejectedPod {
     pub(super) pod_uid: String,
-    pub(super) failure: Failure,
+    pub(super) failure: FailureReason,
     pub(super) message: String,
 }
 
 /// What this node has for pods.
-pub(super) struct Offer<'a> {
-    pub(super) lacks: &'a [Lack],
+pub(super) struct NodeCapabilities<'a> {
+    pub(super) missing: &'a [MissingCapability],
     /// Whether a dedicated workload gets a supervisor here.
     pub(super) has_supervisor_for: &'a dyn Fn(&WorkloadId) -> bool,
     pub(super) has_syscalls: bool,
@@ -48,7 +48,7 @@ pub(super) struct Offer<'a> {
 
 /// The assigned pods, in the order in which they came.
 #[derive(Debug, Default)]
-pub(super) struct Assigned {
+pub(super) struct AssignmentState {
     pods: Vec<PodAssignment>,
     trust_domain: String,
     policies: Vec<SocketPolicy>,
@@ -58,7 +58,7 @@ pub(super) struct Assigned {
     placed: BTreeMap<String, Placement>,
 }
 
-impl Assigned {
+impl AssignmentState {
     /// Nothing is assigned yet, and these pods are here.
     pub(super) fn new(placed: Vec<Placement>) -> Self {
         let placed = placed.into_iter().map(|placement| (placement.pod_uid().to_owned(), placement)).collect();
@@ -66,7 +66,7 @@ impl Assigned {
     }
 
     /// Another stream has begun.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn reset_stream(&mut self) {
         self.revision = None;
     }
 
@@ -79,11 +79,11 @@ impl Assigned {
     ///
     /// # Errors
     /// When the stream must end.
-    pub(super) fn apply(&mut self, message: Assignments) -> Result<(), BadStream> {
+    pub(super) fn apply(&mut self, message: Assignments) -> Result<(), ProtocolError> {
         let Assignments { op, revision } = message;
         match self.revision {
-            None if !matches!(op, Some(Op::Snapshot(_))) => return Err(BadStream::NoSnapshot),
-            Some(last) if revision <= last => return Err(BadStream::Revision { last, got: revision }),
+            None if !matches!(op, Some(Op::Snapshot(_))) => return Err(ProtocolError::NoSnapshot),
+            Some(last) if revision <= last => return Err(ProtocolError::Revision { last, received: revision }),
             _ => {}
         }
         match op {
@@ -92,53 +92,53 @@ impl Assigned {
                 self.policies = policies;
                 self.trust_domain = trust_domain;
             }
-            Some(Op::Assign(pod)) => match self.pods.iter_mut().find(|known| known.pod_uid == pod.pod_uid) {
-                Some(known) => *known = pod,
+            Some(Op::Assign(pod)) => match self.pods.iter_mut().find(|existing| existing.pod_uid == pod.pod_uid) {
+                Some(existing) => *existing = pod,
                 None => self.pods.push(pod),
             },
             Some(Op::Remove(PodKey { pod_uid })) => self.pods.retain(|pod| pod.pod_uid != pod_uid),
-            None => return Err(BadStream::NoOperation(revision)),
+            None => return Err(ProtocolError::NoOperation(revision)),
         }
         self.revision = Some(revision);
         Ok(())
     }
 
     /// What can be placed now, and why the rest cannot.
-    pub(super) fn sort(&mut self, offer: &Offer<'_>) -> (Vec<Placement>, Vec<Refused>) {
-        let (good, mistaken) = spec::check(&self.trust_domain, &self.policies, &self.pods);
-        let mut before = std::mem::take(&mut self.placed);
-        let mut refused = Vec::new();
-        for Mistaken { pod_uid, mistakes: message } in mistaken {
-            self.placed.extend(before.remove_entry(&pod_uid));
-            refused.push(Refused { pod_uid, failure: Failure::InvalidSpec, message });
+    pub(super) fn partition(&mut self, capabilities: &NodeCapabilities<'_>) -> (Vec<Placement>, Vec<RejectedPod>) {
+        let (valid, invalid) = spec::check(&self.trust_domain, &self.policies, &self.pods);
+        let mut previous = std::mem::take(&mut self.placed);
+        let mut rejected = Vec::new();
+        for InvalidPod { pod_uid, diagnostics: message } in invalid {
+            self.placed.extend(previous.remove_entry(&pod_uid));
+            rejected.push(RejectedPod { pod_uid, failure: FailureReason::InvalidSpec, message });
         }
-        for placement in good {
+        for placement in valid {
             let pod_uid = placement.pod_uid().to_owned();
-            let of_node = || offer.lacks.first().filter(|_| !before.contains_key(&pod_uid)).cloned();
-            match offer.missing(&placement).or_else(of_node) {
+            let node_problem = || capabilities.missing.first().filter(|_| !previous.contains_key(&pod_uid)).cloned();
+            match capabilities.missing_for(&placement).or_else(node_problem) {
                 None => drop(self.placed.insert(pod_uid, placement)),
-                Some(Lack { failure, what: message }) => {
-                    self.placed.extend(before.remove_entry(&pod_uid));
-                    refused.push(Refused { pod_uid, failure, message });
+                Some(MissingCapability { failure, message: message }) => {
+                    self.placed.extend(previous.remove_entry(&pod_uid));
+                    rejected.push(RejectedPod { pod_uid, failure, message });
                 }
             }
         }
-        (self.placed.values().cloned().collect(), refused)
+        (self.placed.values().cloned().collect(), rejected)
     }
 }
 
-impl Offer<'_> {
+impl NodeCapabilities<'_> {
     /// What `placement` needs besides what every pod needs, and this node has not.
-    fn missing(&self, placement: &Placement) -> Option<Lack> {
-        if let Some(workload) = placement.own_supervisor().filter(|workload| !(self.has_supervisor_for)(workload)) {
+    fn missing_for(&self, placement: &Placement) -> Option<MissingCapability> {
+        if let Some(workload) = placement.dedicated_workload().filter(|workload| !(self.has_supervisor_for)(workload)) {
             let remedy = "name it with --dedicated, or let the agent start such supervisors with --dedicated-config";
-            let what = format!("workload {workload} has no supervisor of its own here: {remedy}");
-            return Some(Lack { failure: Failure::SupervisorUnavailable, what });
+            let detail = format!("workload {workload} has no supervisor of its own here: {remedy}");
+            return Some(MissingCapability { failure: FailureReason::SupervisorUnavailable, message: detail });
         }
         if placement.endpoint.image.is_some() && !self.has_syscalls {
-            let what = "the pod asks for a syscall profile, and this node has no syscall supervisor: start one, and name its configuration \
+            let detail = "the pod asks for a syscall profile, and this node has no syscall supervisor: start one, and name its configuration \
                         with --syscalls";
-            return Some(Lack { failure: Failure::SyscallProfileMissing, what: what.to_owned() });
+            return Some(MissingCapability { failure: FailureReason::SyscallProfileMissing, message: detail.to_owned() });
         }
         None
     }
@@ -150,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    const ABLE: Offer<'static> = Offer { lacks: &[], has_supervisor_for: &|_| false, has_syscalls: false };
+    const HEALTHY_NODE: NodeCapabilities<'static> = NodeCapabilities { missing: &[], has_supervisor_for: &|_| false, has_syscalls: false };
 
     fn pod(uid: &str, ip: u8) -> PodAssignment {
         let spec = ContainerSpec { runtime_class: "nova-runtime".into(), ..ContainerSpec::default() };
@@ -177,68 +177,68 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_begins_with_a_snapshot_and_its_revisions_grow() {
-        let mut assigned = Assigned::default();
-        assert_eq!(assigned.apply(assign(1, pod("a", 1))), Err(BadStream::NoSnapshot));
+    fn enforces_snapshot_and_revision_order() {
+        let mut assigned = AssignmentState::default();
+        assert_eq!(assigned.apply(assign(1, pod("a", 1))), Err(ProtocolError::NoSnapshot));
         assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
-        assert_eq!(assigned.apply(assign(1, pod("b", 2))), Err(BadStream::Revision { last: 1, got: 1 }));
+        assert_eq!(assigned.apply(assign(1, pod("b", 2))), Err(ProtocolError::Revision { last: 1, received: 1 }));
         assigned.apply(assign(2, pod("b", 2))).expect("it grows");
-        assert_eq!(assigned.apply(Assignments { op: None, revision: 3 }), Err(BadStream::NoOperation(3)));
-        assert_eq!(uids(&assigned.sort(&ABLE).0), ["a", "b"]);
+        assert_eq!(assigned.apply(Assignments { op: None, revision: 3 }), Err(ProtocolError::NoOperation(3)));
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"]);
         let remove = Assignments { op: Some(Op::Remove(PodKey { pod_uid: "a".into() })), revision: 4 };
         assigned.apply(remove).expect("it grows");
-        assert_eq!(uids(&assigned.sort(&ABLE).0), ["b"]);
-        assigned.begin();
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["b"]);
+        assigned.reset_stream();
         assigned.apply(snapshot(vec![pod("c", 3)])).expect("another stream counts anew");
-        assert_eq!(uids(&assigned.sort(&ABLE).0), ["c"]);
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["c"]);
     }
 
     #[test]
-    fn a_pod_that_needs_what_the_node_lacks_is_not_placed_and_one_that_runs_stays() {
-        let mut assigned = Assigned::default();
+    fn rejects_only_new_pods_when_degraded() {
+        let mut assigned = AssignmentState::default();
         assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
-        assert_eq!(uids(&assigned.sort(&ABLE).0), ["a"]);
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a"]);
         assigned.apply(assign(2, pod("b", 2))).expect("taken");
-        let lacks = [Lack { failure: Failure::SupervisorUnavailable, what: "it is gone".into() }];
-        let (placed, refused) = assigned.sort(&Offer { lacks: &lacks, ..ABLE });
+        let missing = [MissingCapability { failure: FailureReason::SupervisorUnavailable, message: "it is gone".into() }];
+        let (placed, rejected) = assigned.partition(&NodeCapabilities { missing: &missing, ..HEALTHY_NODE });
         assert_eq!(uids(&placed), ["a"]);
-        assert_eq!((refused[0].pod_uid.as_str(), refused[0].failure), ("b", Failure::SupervisorUnavailable));
-        assert_eq!(uids(&assigned.sort(&ABLE).0), ["a", "b"], "it is back");
+        assert_eq!((rejected[0].pod_uid.as_str(), rejected[0].failure), ("b", FailureReason::SupervisorUnavailable));
+        assert_eq!(uids(&assigned.partition(&HEALTHY_NODE).0), ["a", "b"], "it is back");
     }
 
     #[test]
-    fn nobody_runs_without_the_supervisor_or_the_profile_that_it_asks_for() {
-        let mut assigned = Assigned::default();
-        let (mut alone, mut controlled) = (pod("a", 1), pod("b", 2));
-        alone.spec.as_mut().expect("a spec").isolation = "dedicated".into();
-        controlled.spec.as_mut().expect("a spec").image_digest = format!("sha256:{}", "1".repeat(64));
-        assigned.apply(snapshot(vec![alone, controlled])).expect("a snapshot");
-        let (placed, refused) = assigned.sort(&ABLE);
+    fn rejects_pod_without_required_supervisor() {
+        let mut assigned = AssignmentState::default();
+        let (mut dedicated, mut supervised) = (pod("a", 1), pod("b", 2));
+        dedicated.spec.as_mut().expect("a spec").isolation = "dedicated".into();
+        supervised.spec.as_mut().expect("a spec").image_digest = format!("sha256:{}", "1".repeat(64));
+        assigned.apply(snapshot(vec![dedicated, supervised])).expect("a snapshot");
+        let (placed, rejected) = assigned.partition(&HEALTHY_NODE);
         assert!(placed.is_empty(), "{placed:?}");
-        let failures: Vec<Failure> = refused.iter().map(|refused| refused.failure).collect();
-        assert_eq!(failures, [Failure::SupervisorUnavailable, Failure::SyscallProfileMissing]);
+        let failures: Vec<FailureReason> = rejected.iter().map(|rejected| rejected.failure).collect();
+        assert_eq!(failures, [FailureReason::SupervisorUnavailable, FailureReason::SyscallProfileMissing]);
         let has_supervisor_for = |workload: &WorkloadId| workload.as_str() == "a";
-        let able = Offer { has_supervisor_for: &has_supervisor_for, has_syscalls: true, ..ABLE };
-        let (placed, _) = assigned.sort(&able);
+        let capable = NodeCapabilities { has_supervisor_for: &has_supervisor_for, has_syscalls: true, ..HEALTHY_NODE };
+        let (placed, _) = assigned.partition(&capable);
         assert_eq!(uids(&placed), ["a", "b"]);
     }
 
     #[test]
-    fn a_mistake_in_an_assignment_leaves_the_pod_as_it_was() {
-        let mut assigned = Assigned::default();
+    fn keeps_pod_on_invalid_assignment() {
+        let mut assigned = AssignmentState::default();
         assigned.apply(snapshot(vec![pod("a", 1)])).expect("a snapshot");
-        let (before, _) = assigned.sort(&ABLE);
-        let mut wrong = pod("a", 1);
-        wrong.tenant = "T".into();
-        assigned.apply(assign(2, wrong)).expect("taken");
-        let (after, refused) = assigned.sort(&ABLE);
+        let (before, _) = assigned.partition(&HEALTHY_NODE);
+        let mut invalid = pod("a", 1);
+        invalid.tenant = "T".into();
+        assigned.apply(assign(2, invalid)).expect("taken");
+        let (after, rejected) = assigned.partition(&HEALTHY_NODE);
         assert_eq!(after, before);
-        assert_eq!(refused[0].failure, Failure::InvalidSpec);
+        assert_eq!(rejected[0].failure, FailureReason::InvalidSpec);
         // Also when an agent before us has placed it.
-        let mut next = Assigned::new(before.clone());
-        let mut wrong = pod("a", 1);
-        wrong.tenant = "T".into();
-        next.apply(snapshot(vec![wrong])).expect("a snapshot");
-        assert_eq!(next.sort(&ABLE).0, before);
+        let mut next = AssignmentState::new(before.clone());
+        let mut invalid = pod("a", 1);
+        invalid.tenant = "T".into();
+        next.apply(snapshot(vec![invalid])).expect("a snapshot");
+        assert_eq!(next.partition(&HEALTHY_NODE).0, before);
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use nova_daemon::causes;
-use nova_daemon::grpc::Connector;
+use nova_daemon::grpc::UnixConnector;
 use nova_proto::ids::WorkloadId;
 use nova_proto::node::node_control_client::NodeControlClient;
 use nova_proto::node::node_report::Kind;
@@ -31,113 +31,113 @@ use tonic::transport::{Channel, Endpoint};
 
 pub use self::options::ControllerOptions;
 use crate::agent::Agent;
-use crate::capability::{LABEL, Lack};
+use crate::capability::{LABEL, MissingCapability};
 use crate::placement::Placement;
-use assigned::{Assigned, BadStream, Offer, Refused};
-use report::Told;
+use assigned::{AssignmentState, ProtocolError, NodeCapabilities, RejectedPod};
+use report::ReportTracker;
 
 /// How often assignments are placed and reports made: what comes in between is one step.
-const LOOK: Duration = Duration::from_millis(100);
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time that a supervisor has to connect before the node is announced without being able to run anything.
-const FIRST_WAIT: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time to connect, for the answer to the call, and for a report to be taken.
-const DEADLINE: Duration = Duration::from_secs(10);
+const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pauses between calls.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// A controller that hangs is noticed after this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Largest message in bytes.
-const MAX_MESSAGE: usize = 32 * 1024 * 1024;
+const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
 /// Reports under way.
-const REPORTS: usize = 64;
+const REPORT_QUEUE_CAPACITY: usize = 64;
 
 /// Why there is no stream with the controller.
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+enum ControllerError {
     #[error("the controller cannot be reached")]
     Connect(#[source] tonic::transport::Error),
     #[error("the controller does not answer, or does not read")]
-    Deadline,
+    Timeout,
     #[error("the stream failed: {}: {}", .0.code(), .0.message())]
     Stream(Box<tonic::Status>),
     #[error("the controller ended the stream")]
-    Ended,
+    Closed,
     #[error("the controller broke the rules of the stream")]
-    Rules(#[from] BadStream),
+    Protocol(#[from] ProtocolError),
 }
 
 /// Follows the controller at `socket`, for ever.
-pub(crate) async fn follow(agent: Arc<Agent>, socket: PathBuf, node: String, options: ControllerOptions) -> Infallible {
+pub(crate) async fn run(agent: Arc<Agent>, socket: PathBuf, node: String, options: ControllerOptions) -> Infallible {
     let start_timeout = Duration::from_millis(options.start_timeout_ms);
-    let mut lacks = agent.lacks().subscribe();
+    let mut missing = agent.missing_capabilities().subscribe();
     // An agent that has only just started must not fail pods because its supervisor still connects.
-    let _ = timeout(FIRST_WAIT.min(start_timeout), lacks.wait_for(Vec::is_empty)).await;
+    let _ = timeout(STARTUP_TIMEOUT.min(start_timeout), missing.wait_for(Vec::is_empty)).await;
     let uid = options.controller_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-    let connector = Connector::new(socket.clone(), uid, "name the user of the controller with --controller-uid");
+    let connector = UnixConnector::new(socket.clone(), uid, "name the user of the controller with --controller-uid");
     let placed = agent.pods().placements();
-    let mut link = Link {
+    let mut client = ControllerClient {
         agent,
         node,
-        own_labels: options.node_label.into_iter().collect(),
+        static_labels: options.node_label.into_iter().collect(),
         start_timeout,
-        assigned: Assigned::new(placed),
-        refused: Vec::new(),
-        lacks: Vec::new(),
-        is_new: false,
+        assigned: AssignmentState::new(placed),
+        rejected: Vec::new(),
+        missing: Vec::new(),
+        has_new_assignments: false,
         announced: None,
-        told: Told::default(),
+        reported: ReportTracker::default(),
     };
-    let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+    let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     loop {
-        let Err(error) = link.stream(connector.clone()).await;
-        let error = causes::on_one_line(&error);
+        let Err(error) = client.run_stream(connector.clone()).await;
+        let error = causes::format_error_chain(&error);
         tracing::warn!(socket = %socket.display(), error, "no stream with the controller; pods go on, calling again");
-        backoff.pause().await;
+        backoff.wait().await;
     }
 }
 
 /// The conversation with one controller, over all its streams.
-struct Link {
+struct ControllerClient {
     agent: Arc<Agent>,
     node: String,
-    own_labels: BTreeMap<String, String>,
+    static_labels: BTreeMap<String, String>,
     start_timeout: Duration,
-    assigned: Assigned,
-    refused: Vec<Refused>,
+    assigned: AssignmentState,
+    rejected: Vec<RejectedPod>,
     /// What the node lacked when pods were placed last.
-    lacks: Vec<Lack>,
+    missing: Vec<MissingCapability>,
     /// Whether there are assignments that are not placed yet.
-    is_new: bool,
+    has_new_assignments: bool,
     /// The labels that the controller knows.
     announced: Option<BTreeMap<String, String>>,
-    told: Told,
+    reported: ReportTracker,
 }
 
-impl Link {
+impl ControllerClient {
     /// One stream, until it fails.
-    async fn stream(&mut self, connector: Connector) -> Result<Infallible, LinkError> {
+    async fn run_stream(&mut self, connector: UnixConnector) -> Result<Infallible, ControllerError> {
         let channel = connect(connector).await?;
-        let (reports, outgoing) = mpsc::channel(REPORTS);
-        self.assigned.begin();
-        self.told.begin();
+        let (reports, outgoing) = mpsc::channel(REPORT_QUEUE_CAPACITY);
+        self.assigned.reset_stream();
+        self.reported.reset_stream();
         self.announced = None;
         self.announce(&reports).await?;
-        let mut client = NodeControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
-        let call = timeout(DEADLINE, client.sync(ReceiverStream::new(outgoing)));
-        let answer = call.await.map_err(|_| LinkError::Deadline)?;
-        let mut updates = answer.map_err(|status| LinkError::Stream(Box::new(status)))?.into_inner();
+        let mut client = NodeControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
+        let call = timeout(RPC_TIMEOUT, client.sync(ReceiverStream::new(outgoing)));
+        let response = call.await.map_err(|_| ControllerError::Timeout)?;
+        let mut updates = response.map_err(|status| ControllerError::Stream(Box::new(status)))?.into_inner();
         tracing::info!(node = self.node, "stream with the controller");
-        let mut ticks = tokio::time::interval(LOOK);
+        let mut ticks = tokio::time::interval(SYNC_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 update = updates.message() => {
-                    let update = update.map_err(|status| LinkError::Stream(Box::new(status)))?;
-                    self.assigned.apply(update.ok_or(LinkError::Ended)?)?;
-                    self.is_new = true;
+                    let update = update.map_err(|status| ControllerError::Stream(Box::new(status)))?;
+                    self.assigned.apply(update.ok_or(ControllerError::Closed)?)?;
+                    self.has_new_assignments = true;
                 }
                 _ = ticks.tick() => {
-                    self.place(&reports).await?;
+                    self.reconcile(&reports).await?;
                     self.announce(&reports).await?;
                     self.report(&reports).await?;
                 }
@@ -146,18 +146,18 @@ impl Link {
     }
 
     /// Places what is new, and what had to wait for a part of the node.
-    async fn place(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), LinkError> {
-        let lacks = self.agent.lacks().borrow().clone();
-        let may_come_now = !self.refused.is_empty() && lacks != self.lacks;
-        if !(self.is_new || may_come_now) || self.agent.stops_gently() {
+    async fn reconcile(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
+        let missing = self.agent.missing_capabilities().borrow().clone();
+        let should_retry = !self.rejected.is_empty() && missing != self.missing;
+        if !(self.has_new_assignments || should_retry) || self.agent.is_shutting_down() {
             return Ok(());
         }
-        let (placements, refused) = self.sort(&lacks);
-        self.agent.pods().place(placements);
-        let mistakes = refused.iter().map(|refused| format!("{}: {}", refused.pod_uid, refused.message)).collect();
-        self.agent.note_mistakes(mistakes);
-        (self.refused, self.lacks) = (refused, lacks);
-        if std::mem::take(&mut self.is_new)
+        let (placements, rejected) = self.partition(&missing);
+        self.agent.pods().reconcile(placements);
+        let diagnostics = rejected.iter().map(|rejected| format!("{}: {}", rejected.pod_uid, rejected.message)).collect();
+        self.agent.set_diagnostics(diagnostics);
+        (self.rejected, self.missing) = (rejected, missing);
+        if std::mem::take(&mut self.has_new_assignments)
             && let Some(revision) = self.assigned.revision()
         {
             send(reports, Kind::Applied(Applied { revision })).await?;
@@ -166,17 +166,17 @@ impl Link {
     }
 
     /// What of the assignments can be placed here now, and why the rest cannot.
-    fn sort(&mut self, lacks: &[Lack]) -> (Vec<Placement>, Vec<Refused>) {
+    fn partition(&mut self, missing: &[MissingCapability]) -> (Vec<Placement>, Vec<RejectedPod>) {
         let node = self.agent.node();
         let has_supervisor_for = |workload: &WorkloadId| node.has_supervisor_for(workload);
         let has_syscalls = node.syscalls.is_some();
-        self.assigned.sort(&Offer { lacks, has_supervisor_for: &has_supervisor_for, has_syscalls })
+        self.assigned.partition(&NodeCapabilities { missing, has_supervisor_for: &has_supervisor_for, has_syscalls })
     }
 
     /// Says who this node is, and again when its labels change.
-    async fn announce(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), LinkError> {
-        let mut labels = self.own_labels.clone();
-        if self.agent.lacks().borrow().is_empty() {
+    async fn announce(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
+        let mut labels = self.static_labels.clone();
+        if self.agent.missing_capabilities().borrow().is_empty() {
             labels.insert(LABEL.to_owned(), "true".to_owned());
         }
         if self.announced.as_ref() == Some(&labels) {
@@ -188,38 +188,38 @@ impl Link {
     }
 
     /// Tells what became of the pods, where that is new.
-    async fn report(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), LinkError> {
+    async fn report(&mut self, reports: &mpsc::Sender<NodeReport>) -> Result<(), ControllerError> {
         let now = Instant::now();
         let pods = self.agent.pods().status();
         let table = &self.agent.node().table;
-        let mut all = Vec::with_capacity(pods.len());
+        let mut pod_reports = Vec::with_capacity(pods.len());
         for pod in &pods {
-            let is_late = self.told.is_late(pod, now, self.start_timeout);
-            all.push(report::report(pod, &table.statuses(&pod.pod_uid, pod.generation), is_late));
+            let is_late = self.reported.is_late(pod, now, self.start_timeout);
+            pod_reports.push(report::report(pod, &table.statuses(&pod.pod_uid, pod.generation), is_late));
         }
-        report::add_refused(&mut all, &self.refused);
-        for change in self.told.changes(all) {
+        report::add_rejected(&mut pod_reports, &self.rejected);
+        for change in self.reported.changes(pod_reports) {
             send(reports, Kind::Pod(change)).await?;
         }
         Ok(())
     }
 }
 
-async fn connect(connector: Connector) -> Result<Channel, LinkError> {
+async fn connect(connector: UnixConnector) -> Result<Channel, ControllerError> {
     Endpoint::from_static("http://controller.invalid")
-        .connect_timeout(DEADLINE)
+        .connect_timeout(RPC_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .keep_alive_while_idle(true)
         .connect_with_connector(connector)
         .await
-        .map_err(LinkError::Connect)
+        .map_err(ControllerError::Connect)
 }
 
-async fn send(reports: &mpsc::Sender<NodeReport>, kind: Kind) -> Result<(), LinkError> {
-    match timeout(DEADLINE, reports.send(NodeReport { kind: Some(kind) })).await {
+async fn send(reports: &mpsc::Sender<NodeReport>, kind: Kind) -> Result<(), ControllerError> {
+    match timeout(RPC_TIMEOUT, reports.send(NodeReport { kind: Some(kind) })).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err(LinkError::Ended),
-        Err(_) => Err(LinkError::Deadline),
+        Ok(Err(_)) => Err(ControllerError::Closed),
+        Err(_) => Err(ControllerError::Timeout),
     }
 }

@@ -14,14 +14,14 @@ pub struct ControllerOptions {
     #[arg(long, value_name = "UID", requires = "controller")]
     pub controller_uid: Option<u32>,
     /// Label of this node for the controller. May be repeated.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = label, requires = "controller")]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_label, requires = "controller")]
     pub node_label: Vec<(String, String)>,
     /// Milliseconds after which a pod that does not serve yet counts as failed for the controller. It goes on trying.
     #[arg(long, value_name = "MS", default_value_t = 120_000)]
     pub start_timeout_ms: u64,
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, _)) if name == crate::capability::LABEL => {
             Err(format!("{name} is set by the agent itself, as long as the node can run workloads"))

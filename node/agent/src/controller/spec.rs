@@ -1,6 +1,6 @@
 //! Placed pods as rows of a placements file: one parser checks both, and says the same of the same mistake.
 
-use nova_daemon::report::Problem;
+use nova_daemon::report::Diagnostic;
 use nova_proto::node::{ContainerSpec, Dependency, PodAssignment, Port, SocketPolicy, Volume};
 use serde_json::{Value, json};
 
@@ -14,10 +14,10 @@ const FIRST_LINE: usize = 2;
 
 /// Mistakes of one pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Mistaken {
+pub(super) struct InvalidPod {
     pub(super) pod_uid: String,
     /// All of them, each with the field and what to do.
-    pub(super) mistakes: String,
+    pub(super) diagnostics: String,
 }
 
 /// The pods that can be placed, and what is wrong with the others. Of two that exclude each other the first one stays.
@@ -25,64 +25,64 @@ pub(super) fn check(
     trust_domain: &str,
     policies: &[SocketPolicy],
     pods: &[PodAssignment],
-) -> (Vec<Placement>, Vec<Mistaken>) {
-    let above = above(trust_domain, policies);
-    let mut rows: Vec<(String, String)> = pods.iter().map(|pod| (pod.pod_uid.clone(), row(pod).to_string())).collect();
-    let mut mistaken = Vec::new();
+) -> (Vec<Placement>, Vec<InvalidPod>) {
+    let header = render_header(trust_domain, policies);
+    let mut rows: Vec<(String, String)> = pods.iter().map(|pod| (pod.pod_uid.clone(), pod_to_json(pod).to_string())).collect();
+    let mut invalid = Vec::new();
     while !rows.is_empty() {
-        let problems = match load::placements(SOURCE, &text(&above, &rows), None, None) {
-            Ok(placements) => return (placements, mistaken),
-            Err(problems) => problems,
+        let errors = match load::parse_placements(SOURCE, &render_document(&header, &rows), None, None) {
+            Ok(placements) => return (placements, invalid),
+            Err(errors) => errors,
         };
         let lines = FIRST_LINE..FIRST_LINE + rows.len();
-        let about_all: Vec<String> =
-            problems.iter().filter(|problem| !lines.contains(&problem.line)).map(words).collect();
-        let mut kept = Vec::new();
+        let global: Vec<String> =
+            errors.iter().filter(|error| !lines.contains(&error.line)).map(format_diagnostic).collect();
+        let mut remaining = Vec::new();
         for (index, (pod_uid, row)) in rows.into_iter().enumerate() {
-            let own = problems.iter().filter(|problem| problem.line == index + FIRST_LINE);
-            let own = own.map(|problem| with_field(problem, &row));
-            let mistakes: Vec<String> = about_all.iter().cloned().chain(own).collect();
-            if mistakes.is_empty() {
-                kept.push((pod_uid, row));
+            let pod_errors = errors.iter().filter(|error| error.line == index + FIRST_LINE);
+            let pod_errors = pod_errors.map(|error| with_field(error, &row));
+            let diagnostics: Vec<String> = global.iter().cloned().chain(pod_errors).collect();
+            if diagnostics.is_empty() {
+                remaining.push((pod_uid, row));
             } else {
-                mistaken.push(Mistaken { pod_uid, mistakes: mistakes.join("; ") });
+                invalid.push(InvalidPod { pod_uid, diagnostics: diagnostics.join("; ") });
             }
         }
-        rows = kept;
+        rows = remaining;
     }
-    (Vec::new(), mistaken)
+    (Vec::new(), invalid)
 }
 
 /// The whole table. JSON is YAML too.
-fn text(above: &str, rows: &[(String, String)]) -> String {
+fn render_document(header: &str, rows: &[(String, String)]) -> String {
     let rows: Vec<&str> = rows.iter().map(|(_, row)| row.as_str()).collect();
-    format!("{{{above}\"endpoints\": [\n{}\n]}}\n", rows.join(",\n"))
+    format!("{{{header}\"endpoints\": [\n{}\n]}}\n", rows.join(",\n"))
 }
 
 /// What stands above the pods, in their first line. A policy with a mistake is left out, since no pod is to fail for it.
-fn above(trust_domain: &str, policies: &[SocketPolicy]) -> String {
+fn render_header(trust_domain: &str, policies: &[SocketPolicy]) -> String {
     let policies = policies.iter().map(|SocketPolicy { name, workload_id, uds_socket }| {
         json!({ "name": name, "workload_id": workload_id, "uds_socket": uds_socket })
     });
-    let good: Vec<Value> = policies.filter(is_policy).collect();
-    let policies = format!("\"socket_policies\": {}, ", Value::from(good));
+    let valid: Vec<Value> = policies.filter(is_valid_policy).collect();
+    let policies = format!("\"socket_policies\": {}, ", Value::from(valid));
     if trust_domain.is_empty() { policies } else { format!("\"trust_domain\": {}, {policies}", json!(trust_domain)) }
 }
 
-fn is_policy(policy: &Value) -> bool {
-    let alone = json!({ "socket_policies": [policy], "endpoints": [] }).to_string();
-    match load::placements(SOURCE, &alone, None, None) {
+fn is_valid_policy(policy: &Value) -> bool {
+    let document = json!({ "socket_policies": [policy], "endpoints": [] }).to_string();
+    match load::parse_placements(SOURCE, &document, None, None) {
         Ok(_) => true,
-        Err(problems) => {
-            let why = problems.iter().map(words).collect::<Vec<_>>().join("; ");
-            tracing::warn!(%policy, why, "a policy of the controller counts for no pod");
+        Err(errors) => {
+            let reason = errors.iter().map(format_diagnostic).collect::<Vec<_>>().join("; ");
+            tracing::warn!(%policy, reason, "a policy of the controller counts for no pod");
             false
         }
     }
 }
 
 /// Every field is taken apart, so that one that is added to the message does not compile until somebody decides what it means here.
-fn row(pod: &PodAssignment) -> Value {
+fn pod_to_json(pod: &PodAssignment) -> Value {
     let PodAssignment { pod_uid, workload_id, tenant, labels, workload_ip, generation, spec } = pod;
     let ContainerSpec {
         runtime_class,
@@ -103,21 +103,21 @@ fn row(pod: &PodAssignment) -> Value {
     let mut guest = json!({
         "runtime_class": runtime_class, "identity_front": identity_front, "command": command, "env": env,
     });
-    set(&mut guest, "image", image.into(), "");
-    set(&mut guest, "memory_mib", memory_mib.into(), 0);
+    set_if_present(&mut guest, "image", image.into(), "");
+    set_if_present(&mut guest, "memory_mib", memory_mib.into(), 0);
     let mut row = json!({
         "workload_id": workload_id, "tenant": tenant, "labels": labels, "pod_uid": pod_uid, "workload_ip": workload_ip,
         "ports": ports.iter().map(port).collect::<Vec<_>>(), "credentials": credentials,
         "dependencies": dependencies.iter().map(dependency).collect::<Vec<_>>(), "guest": guest,
     });
-    set(&mut row, "generation", (*generation).into(), 0);
-    set(&mut row, "image", image_digest.into(), "");
-    set(&mut row, "isolation", isolation.into(), "");
-    set(&mut row, "uds_socket", uds_socket.into(), "");
+    set_if_present(&mut row, "generation", (*generation).into(), 0);
+    set_if_present(&mut row, "image", image_digest.into(), "");
+    set_if_present(&mut row, "isolation", isolation.into(), "");
+    set_if_present(&mut row, "uds_socket", uds_socket.into(), "");
     if !volumes.is_empty() {
         row["volumes"] = volumes.iter().map(|Volume { name, csi }| json!({ "name": name, "csi": csi })).collect();
     }
-    set(&mut row, "drain_timeout_ms", drain_timeout_ms.into(), Value::Null);
+    set_if_present(&mut row, "drain_timeout_ms", drain_timeout_ms.into(), Value::Null);
     row
 }
 
@@ -129,8 +129,8 @@ fn port(port: &Port) -> Value {
     if *target_port != 0 || target_unix.is_empty() {
         row["target_port"] = (*target_port).into();
     }
-    set(&mut row, "target_unix", target_unix.as_str().into(), "");
-    set(&mut row, "protocol", protocol.as_str().into(), "");
+    set_if_present(&mut row, "target_unix", target_unix.as_str().into(), "");
+    set_if_present(&mut row, "protocol", protocol.as_str().into(), "");
     row
 }
 
@@ -140,57 +140,57 @@ fn dependency(dependency: &Dependency) -> Value {
 }
 
 /// Writes a field that is set. One that has the value of `absent` is not.
-fn set(row: &mut Value, key: &str, value: Value, absent: impl Into<Value>) {
+fn set_if_present(row: &mut Value, key: &str, value: Value, absent: impl Into<Value>) {
     if value != absent.into() {
         row[key] = value;
     }
 }
 
-fn with_field(problem: &Problem, row: &str) -> String {
-    match field_at(row, problem.column) {
-        field if field.is_empty() => words(problem),
-        field => format!("{field}: {}", words(problem)),
+fn with_field(error: &Diagnostic, row: &str) -> String {
+    match field_at(row, error.column) {
+        field if field.is_empty() => format_diagnostic(error),
+        field => format!("{field}: {}", format_diagnostic(error)),
     }
 }
 
-fn words(problem: &Problem) -> String {
-    format!("{} (remedy: {})", problem.message, problem.remedy)
+fn format_diagnostic(error: &Diagnostic) -> String {
+    format!("{} (remedy: {})", error.message, error.remedy)
 }
 
 /// The field of a JSON text that has something at `column`, from 1: `ports[1].mode`.
 fn field_at(json: &str, column: usize) -> String {
     /// An open object with the key that is read, or an open list with the place in it.
-    enum Open {
+    enum Container {
         Object(String),
-        List(usize),
+        Array(usize),
     }
-    let mut open: Vec<Open> = Vec::new();
+    let mut stack: Vec<Container> = Vec::new();
     // The last text; `None` outside of one, `Some(true)` behind a backslash.
-    let (mut text, mut inside) = (String::new(), None);
-    for letter in json.chars().take(column.saturating_sub(1)) {
-        match (inside, letter) {
-            (None, '"') => (text, inside) = (String::new(), Some(false)),
-            (Some(false), '"') => inside = None,
+    let (mut string, mut in_string) = (String::new(), None);
+    for ch in json.chars().take(column.saturating_sub(1)) {
+        match (in_string, ch) {
+            (None, '"') => (string, in_string) = (String::new(), Some(false)),
+            (Some(false), '"') => in_string = None,
             (Some(escaped), _) => {
-                inside = Some(!escaped && letter == '\\');
-                text.push(letter);
+                in_string = Some(!escaped && ch == '\\');
+                string.push(ch);
             }
-            (None, '{') => open.push(Open::Object(String::new())),
-            (None, '[') => open.push(Open::List(0)),
-            (None, '}' | ']') => drop(open.pop()),
-            (None, ':' | ',') => match open.last_mut() {
-                Some(Open::Object(key)) => *key = if letter == ':' { std::mem::take(&mut text) } else { String::new() },
-                Some(Open::List(index)) => *index += 1,
+            (None, '{') => stack.push(Container::Object(String::new())),
+            (None, '[') => stack.push(Container::Array(0)),
+            (None, '}' | ']') => drop(stack.pop()),
+            (None, ':' | ',') => match stack.last_mut() {
+                Some(Container::Object(key)) => *key = if ch == ':' { std::mem::take(&mut string) } else { String::new() },
+                Some(Container::Array(index)) => *index += 1,
                 None => {}
             },
             (None, _) => {}
         }
     }
-    open.iter().fold(String::new(), |path, part| match part {
-        Open::Object(key) if key.is_empty() => path,
-        Open::Object(key) if path.is_empty() => key.clone(),
-        Open::Object(key) => format!("{path}.{key}"),
-        Open::List(index) => format!("{path}[{index}]"),
+    stack.iter().fold(String::new(), |path, part| match part {
+        Container::Object(key) if key.is_empty() => path,
+        Container::Object(key) if path.is_empty() => key.clone(),
+        Container::Object(key) => format!("{path}.{key}"),
+        Container::Array(index) => format!("{path}[{index}]"),
     })
 }
 
@@ -229,31 +229,31 @@ mod tests {
     }
 
     /// A pod whose spec is as `change` leaves it, and what is wrong with it.
-    fn mistakes(change: impl FnOnce(&mut ContainerSpec)) -> String {
-        let mut wrong = pod("a", "10.64.3.21");
-        change(wrong.spec.as_mut().expect("a spec"));
-        let (good, mut mistaken) = check("", &[], &[pod("b", "10.64.3.22"), wrong]);
-        assert_eq!(good.len(), 1, "the other pod is not concerned");
-        mistaken.remove(0).mistakes
+    fn diagnostics(change: impl FnOnce(&mut ContainerSpec)) -> String {
+        let mut bad_pod = pod("a", "10.64.3.21");
+        change(bad_pod.spec.as_mut().expect("a spec"));
+        let (valid, mut invalid) = check("", &[], &[pod("b", "10.64.3.22"), bad_pod]);
+        assert_eq!(valid.len(), 1, "the other pod is not concerned");
+        invalid.remove(0).diagnostics
     }
 
     #[test]
-    fn a_placed_pod_is_the_same_as_one_of_a_file() {
+    fn matches_placements_file() {
         let mut sent = pod("a", "10.64.3.21");
         sent.generation = 7;
-        let (good, mistaken) = check("prod.example", &[], &[sent]);
-        assert!(mistaken.is_empty(), "{mistaken:?}");
+        let (valid, invalid) = check("prod.example", &[], &[sent]);
+        assert!(invalid.is_empty(), "{invalid:?}");
         let file = "trust_domain: prod.example\nendpoints:\n  - workload_id: a\n    tenant: t\n    pod_uid: a\n    \
                     workload_ip: 10.64.3.21\n    generation: 7\n    drain_timeout_ms: 0\n    credentials: [stripe]\n    ports:\n      \
                     - {name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}\n      \
                     - {name: admin, port: 8443, target_port: 8080, mode: mtls, protocol: http}\n    guest:\n      \
                     command: [/nova/nova-lab, 'a \"quoted\" word: [x, {y}]']\n      env: {GREETING: \"tab\\tand ü\"}\n";
-        assert_eq!(good, load::parse("p.yaml", file, None).expect("good"));
+        assert_eq!(valid, load::parse("p.yaml", file, None).expect("good"));
     }
 
     #[test]
-    fn every_mistake_of_a_spec_is_named_with_its_field_and_remedy() {
-        let all = mistakes(|spec| {
+    fn reports_field_and_remedy() {
+        let all = diagnostics(|spec| {
             spec.ports[1].target_port = 0;
             spec.ports[0].mode = "none".into();
             spec.runtime_class = "runc".into();
@@ -263,38 +263,38 @@ mod tests {
             assert!(all.contains(field), "{field}: {all}");
         }
         assert_eq!(all.matches("(remedy: ").count(), 4, "{all}");
-        let twice = mistakes(|spec| spec.ports[1].port = 443);
-        assert!(twice.starts_with("ports[1]: port 443 is there twice"), "{twice}");
+        let duplicate = diagnostics(|spec| spec.ports[1].port = 443);
+        assert!(duplicate.starts_with("ports[1]: port 443 is there twice"), "{duplicate}");
     }
 
     #[test]
-    fn a_secret_in_the_environment_is_refused_and_said_by_name_only() {
-        let text = mistakes(|spec| drop(spec.env.insert("DB_PASSWORD".into(), "hunter2".into())));
+    fn rejects_env_secret_without_leaking_it() {
+        let text = diagnostics(|spec| drop(spec.env.insert("DB_PASSWORD".into(), "hunter2".into())));
         assert!(text.starts_with("guest.env: variable DB_PASSWORD holds a secret"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
-        let mut wrong = pod("a", "10.64.3.21");
-        wrong.spec.as_mut().expect("a spec").env.insert("DB_PASSWORD".into(), "hunter2".into());
-        assert!(!format!("{wrong:?}").contains("hunter2"), "it could get into a log");
+        let mut bad_pod = pod("a", "10.64.3.21");
+        bad_pod.spec.as_mut().expect("a spec").env.insert("DB_PASSWORD".into(), "hunter2".into());
+        assert!(!format!("{bad_pod:?}").contains("hunter2"), "it could get into a log");
     }
 
     #[test]
-    fn of_two_pods_with_one_address_the_first_stays() {
-        let (good, mistaken) =
+    fn keeps_first_pod_on_ip_conflict() {
+        let (valid, invalid) =
             check("", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.21"), pod("c", "10.64.3.22")]);
-        let good: Vec<&str> = good.iter().map(Placement::pod_uid).collect();
-        assert_eq!(good, ["a", "c"]);
-        assert!(mistaken[0].pod_uid == "b" && mistaken[0].mistakes.contains("already used by a"), "{mistaken:?}");
+        let valid: Vec<&str> = valid.iter().map(Placement::pod_uid).collect();
+        assert_eq!(valid, ["a", "c"]);
+        assert!(invalid[0].pod_uid == "b" && invalid[0].diagnostics.contains("already used by a"), "{invalid:?}");
     }
 
     #[test]
-    fn a_trust_domain_that_is_none_is_a_mistake_of_every_pod() {
-        let (good, mistaken) = check("not a domain", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.22")]);
-        assert!(good.is_empty());
-        assert!(mistaken.len() == 2 && mistaken[1].mistakes.contains("trust_domain"), "{mistaken:?}");
+    fn invalid_trust_domain_fails_all_pods() {
+        let (valid, invalid) = check("not a domain", &[], &[pod("a", "10.64.3.21"), pod("b", "10.64.3.22")]);
+        assert!(valid.is_empty());
+        assert!(invalid.len() == 2 && invalid[1].diagnostics.contains("trust_domain"), "{invalid:?}");
     }
 
     #[test]
-    fn a_container_is_called_on_the_socket_that_its_spec_or_a_policy_names() {
+    fn selects_socket_from_spec_or_policy() {
         let mut sent = pod("a", "10.64.3.21");
         let spec = sent.spec.as_mut().expect("a spec");
         spec.runtime_class = "container".into();
@@ -305,24 +305,24 @@ mod tests {
             uds_socket: uds_socket.into(),
         };
         let policies = [policy("a", "no/clean/name"), policy("b", "uds/policy.sock")];
-        let asked = |pod: &PodAssignment| {
-            let (good, mistaken) = check("", &policies, std::slice::from_ref(pod));
-            assert!(mistaken.is_empty(), "a bad policy ends no pod: {mistaken:?}");
-            good[0].asked_socket()
+        let requested = |pod: &PodAssignment| {
+            let (valid, invalid) = check("", &policies, std::slice::from_ref(pod));
+            assert!(invalid.is_empty(), "a bad policy ends no pod: {invalid:?}");
+            valid[0].requested_socket()
         };
-        assert_eq!(asked(&sent), Some(("b".to_owned(), "uds/policy.sock".to_owned())));
-        let mut own = sent.clone();
-        own.spec.as_mut().expect("a spec").uds_socket = "uds/own.sock".into();
-        assert_eq!(asked(&own), Some((String::new(), "uds/own.sock".to_owned())));
+        assert_eq!(requested(&sent), Some(("b".to_owned(), "uds/policy.sock".to_owned())));
+        let mut explicit = sent.clone();
+        explicit.spec.as_mut().expect("a spec").uds_socket = "uds/own.sock".into();
+        assert_eq!(requested(&explicit), Some((String::new(), "uds/own.sock".to_owned())));
         for port in &mut sent.spec.as_mut().expect("a spec").ports {
             (port.target_port, port.target_unix) = (0, "app.sock".into());
         }
-        assert_eq!(asked(&sent), Some((String::new(), "uds/app.sock".to_owned())));
+        assert_eq!(requested(&sent), Some((String::new(), "uds/app.sock".to_owned())));
     }
 
     #[test]
-    fn a_virtual_machine_that_asks_for_a_socket_of_the_node_is_told_what_to_do() {
-        let text = mistakes(|spec| spec.uds_socket = "uds/app.sock".into());
+    fn rejects_uds_socket_on_vm() {
+        let text = diagnostics(|spec| spec.uds_socket = "uds/app.sock".into());
         assert!(text.starts_with("uds_socket: ") && text.contains("runtime_mismatch"), "{text}");
         assert!(text.contains("target_unix"), "{text}");
     }

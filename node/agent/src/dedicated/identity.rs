@@ -17,26 +17,26 @@ use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::refusals::Refusals;
-use crate::table::Table;
+use crate::refusals::LogThrottle;
+use crate::table::EndpointTable;
 
 /// What SPIRE's agent sends, as it comes.
-type Passed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ForwardedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The API for one workload.
-pub(super) struct Identity {
+pub(super) struct IdentityProxy {
     workload: String,
-    table: Arc<Table>,
+    table: Arc<EndpointTable>,
     spire: Option<DelegatedIdentityClient<Channel>>,
-    refusals: Refusals,
+    log_throttle: LogThrottle,
 }
 
-impl Identity {
+impl IdentityProxy {
     /// Calls SPIRE's agent at `spire` when it is asked, and again after that was away.
-    pub(super) fn new(workload: String, table: Arc<Table>, spire: Option<&Path>) -> Self {
+    pub(super) fn new(workload: String, table: Arc<EndpointTable>, spire: Option<&Path>) -> Self {
         let endpoint = spire.and_then(|path| Endpoint::from_shared(format!("unix://{}", path.display())).ok());
         let spire = endpoint.map(|endpoint| DelegatedIdentityClient::new(endpoint.connect_lazy()));
-        Self { workload, table, spire, refusals: Refusals::default() }
+        Self { workload, table, spire, log_throttle: LogThrottle::default() }
     }
 
     fn spire(&self) -> Result<DelegatedIdentityClient<Channel>, Status> {
@@ -47,17 +47,17 @@ impl Identity {
     }
 
     /// The pods that a call is about. Whoever names anything but pods of its own workload, or a process, gets nothing.
-    fn own_pods(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
-        let own = pods_of(&self.table, &self.workload);
+    fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
+        let workload_pods = pods_of(&self.table, &self.workload);
         let pod = |selector: &Selector| {
             let pod = selector.value.strip_prefix("pod_uid:").filter(|_| selector.r#type == "nova")?;
-            own.iter().find(|uid| *uid == pod).cloned()
+            workload_pods.iter().find(|uid| *uid == pod).cloned()
         };
         match selectors.iter().map(pod).collect::<Option<Vec<_>>>() {
             Some(pods) if !pods.is_empty() && pid == 0 => Ok(pods),
             _ => {
                 let workload = &self.workload;
-                if self.refusals.is_told() {
+                if self.log_throttle.should_log() {
                     // Not what it has asked for: that may be megabytes.
                     let selectors = selectors.len();
                     tracing::warn!(
@@ -76,33 +76,33 @@ impl Identity {
     }
 
     /// Ends when one of `pods` is not this workload's here any more.
-    fn lost(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
+    fn revoked(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
         let (table, workload, mut changes) = (Arc::clone(&self.table), self.workload.clone(), self.table.changes());
         async move {
-            let has_all = |own: &[String]| pods.iter().all(|pod| own.contains(pod));
+            let has_all = |workload_pods: &[String]| pods.iter().all(|pod| workload_pods.contains(pod));
             while has_all(&pods_of(&table, &workload)) && changes.changed().await.is_ok() {}
         }
     }
 }
 
-fn pods_of(table: &Table, workload: &str) -> Vec<String> {
-    table.endpoints_of(workload).into_iter().map(|endpoint| endpoint.pod_uid).collect()
+fn pods_of(table: &EndpointTable, workload: &str) -> Vec<String> {
+    table.endpoints_for(workload).into_iter().map(|endpoint| endpoint.pod_uid).collect()
 }
 
 #[tonic::async_trait]
-impl DelegatedIdentity for Identity {
-    type SubscribeToX509SVIDsStream = Passed<SubscribeToX509sviDsResponse>;
-    type SubscribeToX509BundlesStream = Passed<SubscribeToX509BundlesResponse>;
-    type SubscribeToJWTBundlesStream = Passed<SubscribeToJwtBundlesResponse>;
+impl DelegatedIdentity for IdentityProxy {
+    type SubscribeToX509SVIDsStream = ForwardedStream<SubscribeToX509sviDsResponse>;
+    type SubscribeToX509BundlesStream = ForwardedStream<SubscribeToX509BundlesResponse>;
+    type SubscribeToJWTBundlesStream = ForwardedStream<SubscribeToJwtBundlesResponse>;
 
     async fn subscribe_to_x509svi_ds(
         &self,
         request: Request<SubscribeToX509sviDsRequest>,
     ) -> Result<Response<Self::SubscribeToX509SVIDsStream>, Status> {
         let request = request.into_inner();
-        let pods = self.own_pods(&request.selectors, request.pid)?;
+        let pods = self.authorize(&request.selectors, request.pid)?;
         let svids = self.spire()?.subscribe_to_x509svi_ds(request).await?.into_inner();
-        Ok(Response::new(Box::pin(svids.take_until(self.lost(pods)))))
+        Ok(Response::new(Box::pin(svids.take_until(self.revoked(pods)))))
     }
 
     async fn subscribe_to_x509_bundles(
@@ -118,7 +118,7 @@ impl DelegatedIdentity for Identity {
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
         let request = request.into_inner();
-        self.own_pods(&request.selectors, request.pid)?;
+        self.authorize(&request.selectors, request.pid)?;
         Ok(Response::new(self.spire()?.fetch_jwtsvi_ds(request).await?.into_inner()))
     }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use nova_model::workload_id;
+use nova_model::parse_workload_id;
 use nova_proto::ids::WorkloadId;
 
 /// The supervisor of one workload. As text: `service-a=1002:1002:/run/nova-service-a/agent.sock`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Instance {
+pub struct DedicatedInstance {
     /// The workload.
     pub workload: WorkloadId,
     /// The user that it runs as, and nobody else does.
@@ -20,22 +20,22 @@ pub struct Instance {
     pub socket: PathBuf,
 }
 
-impl Instance {
+impl DedicatedInstance {
     /// Refuses instances that have the same user or group, or one of the shared supervisor's. The agent's own user may be that of all of
     /// them: in a lab, where nobody is kept apart.
     ///
     /// # Errors
     /// The first of them, and what to do.
-    pub fn check_apart(instances: &[Self], shared_uids: &[u32], shared_gid: Option<u32>) -> Result<(), String> {
+    pub fn check_unique_ids(instances: &[Self], shared_uids: &[u32], shared_gid: Option<u32>) -> Result<(), String> {
         let (mut uids, mut gids) = (BTreeSet::from_iter(shared_uids), BTreeSet::from_iter(&shared_gid));
         for Self { workload, uid, gid, .. } in instances {
-            for (is_own, what) in
+            for (is_unique, id) in
                 [(uids.insert(uid), format!("user {uid}")), (gids.insert(gid), format!("group {gid}"))]
             {
-                if !is_own {
-                    let why = "each could reach what is only for the other";
+                if !is_unique {
+                    let risk = "each could reach what is only for the other";
                     return Err(format!(
-                        "--dedicated {workload}: {what} is another supervisor's too, so {why}: give it one of its own"
+                        "--dedicated {workload}: {id} is another supervisor's too, so {risk}: give it one of its own"
                     ));
                 }
             }
@@ -44,18 +44,18 @@ impl Instance {
     }
 }
 
-impl FromStr for Instance {
+impl FromStr for DedicatedInstance {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "write it as service-a=1002:1002:/run/nova-service-a/agent.sock".to_owned();
-        let (workload, rest) = text.split_once('=').ok_or_else(wrong)?;
-        let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(wrong()) };
-        let number = |text: &str| text.parse::<u32>().map_err(|_| wrong());
+        let invalid = || "write it as service-a=1002:1002:/run/nova-service-a/agent.sock".to_owned();
+        let (workload, rest) = text.split_once('=').ok_or_else(invalid)?;
+        let [uid, gid, socket] = rest.splitn(3, ':').collect::<Vec<_>>()[..] else { return Err(invalid()) };
+        let number = |text: &str| text.parse::<u32>().map_err(|_| invalid());
         if socket.is_empty() {
-            return Err(wrong());
+            return Err(invalid());
         }
-        Ok(Self { workload: workload_id(workload)?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
+        Ok(Self { workload: parse_workload_id(workload)?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
     }
 }
 
@@ -64,34 +64,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_is_a_workload_a_user_a_group_and_a_socket() {
-        let instance: Instance = "service-a=1002:1003:/run/a:b.sock".parse().expect("an instance");
+    fn parses_instance() {
+        let instance: DedicatedInstance = "service-a=1002:1003:/run/a:b.sock".parse().expect("an instance");
         assert_eq!((instance.workload.as_str(), instance.uid, instance.gid), ("service-a", 1002, 1003));
         assert_eq!(instance.socket, PathBuf::from("/run/a:b.sock"));
-        for wrong in
+        for invalid in
             ["", "service-a", "service-a=1002", "service-a=1002:1003:", "service-a=x:1:/s", "A=1:1:/s", "=1:1:/s"]
         {
-            assert!(wrong.parse::<Instance>().is_err(), "{wrong:?}");
+            assert!(invalid.parse::<DedicatedInstance>().is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn no_two_supervisors_have_the_same_user_or_group() {
+    fn rejects_shared_uid_or_gid() {
         let check = |ids: &[&str]| {
             let parse = |(ids, name): (&&str, &str)| {
-                format!("{name}={ids}:/run/{name}.sock").parse::<Instance>().expect("an instance")
+                format!("{name}={ids}:/run/{name}.sock").parse::<DedicatedInstance>().expect("an instance")
             };
-            let instances: Vec<Instance> = ids.iter().zip(["a", "b"]).map(parse).collect();
-            Instance::check_apart(&instances, &[1001], Some(2001)).err().unwrap_or_default()
+            let instances: Vec<DedicatedInstance> = ids.iter().zip(["a", "b"]).map(parse).collect();
+            DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001)).err().unwrap_or_default()
         };
         assert_eq!(check(&["1002:1002", "1003:1003"]), "");
-        for (ids, told) in [
+        for (ids, expected) in [
             (["1002:1002", "1002:1003"], "--dedicated b: user 1002"),
             (["1002:1002", "1003:1002"], "--dedicated b: group 1002"),
             (["1001:1002", "1003:1003"], "--dedicated a: user 1001"),
             (["1002:2001", "1003:1003"], "--dedicated a: group 2001"),
         ] {
-            assert!(check(&ids).starts_with(told), "{ids:?}");
+            assert!(check(&ids).starts_with(expected), "{ids:?}");
         }
     }
 }

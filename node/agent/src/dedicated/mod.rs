@@ -28,19 +28,19 @@ use nova_proto::delegated_identity::delegated_identity_server::DelegatedIdentity
 use tonic::body::Body;
 use tonic::codegen::Service;
 
-pub use self::instance::Instance;
+pub use self::instance::DedicatedInstance;
 use crate::server::{self, ControlServer};
 use crate::sockets;
-use crate::table::Table;
-use credentials::Credentials;
-use identity::Identity;
+use crate::table::EndpointTable;
+use credentials::CredentialService;
+use identity::IdentityProxy;
 
 /// How often a silent supervisor is asked whether it lives.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Where the agent has it from.
 #[derive(Debug, Clone, Default)]
-pub struct Sources {
+pub struct SecretSources {
     /// The admin socket of SPIRE's agent, or of whoever serves its Delegated Identity API.
     pub spire: Option<PathBuf>,
     /// A folder with the credentials: `<tenant>/<workload>/<name>`.
@@ -48,20 +48,20 @@ pub struct Sources {
 }
 
 /// Serves the supervisor of `instance` on `listener`, until it is dropped.
-pub async fn serve(listener: UnixListener, instance: Instance, sources: Sources, table: Arc<Table>) {
+pub async fn serve(listener: UnixListener, instance: DedicatedInstance, sources: SecretSources, table: Arc<EndpointTable>) {
     let workload = instance.workload.to_string();
-    let identity = Identity::new(workload.clone(), Arc::clone(&table), sources.spire.as_deref());
-    let desk = Desk {
-        control: server::control(Arc::clone(&table), workload.clone()),
+    let identity = IdentityProxy::new(workload.clone(), Arc::clone(&table), sources.spire.as_deref());
+    let router = Router {
+        control: server::control_server(Arc::clone(&table), workload.clone()),
         identity: DelegatedIdentityServer::new(identity),
-        credentials: Arc::new(Credentials::new(workload, table, sources.credentials)),
+        credentials: Arc::new(CredentialService::new(workload, table, sources.credentials)),
     };
     let remedy = "name this uid with --dedicated if it is right";
-    sockets::serve(listener, vec![instance.uid], remedy, move |stream| connection(stream, desk.clone())).await;
+    sockets::serve(listener, vec![instance.uid], remedy, move |stream| serve_connection(stream, router.clone())).await;
 }
 
-async fn connection(stream: UnixStream, desk: Desk) {
-    let service = service_fn(move |request| desk.clone().answer(request));
+async fn serve_connection(stream: UnixStream, router: Router) {
+    let service = service_fn(move |request| router.clone().route(request));
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http2()
@@ -76,17 +76,17 @@ async fn connection(stream: UnixStream, desk: Desk) {
 
 /// Everything that one instance can ask for.
 #[derive(Clone)]
-struct Desk {
+struct Router {
     control: ControlServer,
-    identity: DelegatedIdentityServer<Identity>,
-    credentials: Arc<Credentials>,
+    identity: DelegatedIdentityServer<IdentityProxy>,
+    credentials: Arc<CredentialService>,
 }
 
-impl Desk {
-    async fn answer(mut self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+impl Router {
+    async fn route(mut self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let path = request.uri().path().to_owned();
         if path.starts_with("/v1/") {
-            return Ok(self.credentials.answer(request.method(), &path));
+            return Ok(self.credentials.handle(request.method(), &path));
         }
         if path.starts_with("/nova.supervisor.v1.") {
             return self.control.call(request).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::GuestError;
 
 /// How long a kernel may take with KVM until it gives up for want of a root file system; about half a second on real KVM.
-const KVM_DEADLINE: Duration = Duration::from_secs(8);
+const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An accelerator, or the wish to have one chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -36,10 +36,10 @@ impl Accel {
     ///
     /// # Errors
     /// When the kernel cannot be read.
-    pub fn choose(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
+    pub fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
-            let text = format!("cannot read the guest kernel {} ({error}): name one with --kernel", kernel.display());
-            return Err(GuestError::Program(text));
+            let message = format!("cannot read the guest kernel {} ({error}): name one with --kernel", kernel.display());
+            return Err(GuestError::Program(message));
         }
         if self != Self::Auto {
             return Ok(self);
@@ -49,19 +49,19 @@ impl Accel {
     }
 
     pub(super) fn qemu_args(self) -> Vec<String> {
-        let words = match self {
+        let args = match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
             Self::Tcg | Self::Auto => ["-accel", "tcg", "-cpu", "max"],
         };
-        words.map(String::from).to_vec()
+        args.map(String::from).to_vec()
     }
 }
 
 /// Spares the try where it cannot work: without the processor's virtualisation there may be a `/dev/kvm` for
 /// paravirtualised guests, on which an ordinary kernel hangs.
 fn may_have_kvm() -> bool {
-    let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let flags = processor.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
     Path::new("/dev/kvm").exists() && flags.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"))
 }
 
@@ -77,7 +77,7 @@ fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
         .stderr(Stdio::null())
         .spawn();
     let Ok(mut child) = child else { return false };
-    let deadline = Instant::now() + KVM_DEADLINE;
+    let deadline = Instant::now() + KVM_PROBE_TIMEOUT;
     while Instant::now() < deadline {
         match child.try_wait() {
             Ok(Some(status)) => return status.success(),

@@ -15,9 +15,9 @@ const TRUST_DIR: &str = "/run/nova/trust";
 /// Folder of the egress sockets in every kind of guest.
 const EGRESS_DIR: &str = "/run/nova/egress";
 /// Seconds that a relay has until it serves.
-pub(super) const READY: u32 = 10;
+pub(super) const READY_TIMEOUT_S: u32 = 10;
 /// The same under an emulator, which may run under another one.
-const READY_EMULATED: u32 = 300;
+const EMULATED_READY_TIMEOUT_S: u32 = 300;
 /// Port of the relay's HTTP proxy on the guest's loopback.
 const PROXY_PORT: u16 = 3128;
 
@@ -139,48 +139,48 @@ pub struct LinkPorts {
 impl GuestConfig {
     /// The file for one boot of a placed pod.
     #[must_use]
-    pub fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, place: GuestPlace) -> Self {
+    pub fn new(placement: &Placement, token: &[u8; 16], ports: &LinkPorts, guest_env: GuestEnvironment) -> Self {
         let dependencies = placement.endpoint.dependencies.iter().map(|dependency| Dependency {
             host: dependency.host.to_string(),
             port: dependency.port,
             guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         });
-        let command = placement.guest.command.iter().map(|word| place.translate(word)).collect();
+        let command = placement.guest.command.iter().map(|arg| guest_env.translate(arg)).collect();
         Self {
             workload: placement.endpoint.workload.id.to_string(),
             workload_ip: placement.endpoint.ip.to_string(),
             boot_token: hex::encode(token),
-            link: place.link,
+            link: guest_env.link,
             host_ports: ports.host.clone(),
             guest_port: ports.guest,
-            framed: !placement.half_close && !place.carries_half_close,
+            framed: !placement.half_close && !guest_env.supports_half_close,
             proxy_port: PROXY_PORT,
-            ingress: placement.ingress().into_iter().map(Ingress::from).collect(),
+            ingress: placement.ingress_targets().into_iter().map(Ingress::from).collect(),
             socket_dir: SOCKET_DIR.to_owned(),
             dependencies: dependencies.collect(),
             egress_dir: EGRESS_DIR.to_owned(),
-            icmp: place.has_tun,
+            icmp: guest_env.has_tun,
             hosts_file: "/etc/hosts".into(),
-            modules: place.modules,
-            is_guest_init: place.is_guest_init,
-            relay_uid: place.separate_users.then_some(RELAY_UID),
-            app_uid: place.separate_users.then_some(APP_UID),
+            modules: guest_env.modules,
+            is_guest_init: guest_env.is_guest_init,
+            relay_uid: guest_env.separate_users.then_some(RELAY_UID),
+            app_uid: guest_env.separate_users.then_some(APP_UID),
             command,
             env: placement.guest.env.clone(),
             trust_dir: TRUST_DIR.to_owned(),
-            relay: format!("{}/nova-relay", place.programs),
-            ready_timeout_s: if place.is_emulated { READY_EMULATED } else { READY },
+            relay: format!("{}/nova-relay", guest_env.bin_dir),
+            ready_timeout_s: if guest_env.is_emulated { EMULATED_READY_TIMEOUT_S } else { READY_TIMEOUT_S },
             // Without an image there is no profile that its app could run under.
             syscalls: ports.syscalls.is_some() && placement.endpoint.image.is_some(),
             syscall_port: ports.syscalls,
-            shim: format!("{}/nova-shim", place.programs),
+            shim: format!("{}/nova-shim", guest_env.bin_dir),
         }
     }
 }
 
 /// What differs between kinds of guests.
 #[derive(Debug, Clone)]
-pub struct GuestPlace {
+pub struct GuestEnvironment {
     /// How the guest reaches its host.
     pub link: Link,
     /// Modules to load.
@@ -192,19 +192,19 @@ pub struct GuestPlace {
     /// Whether the guest's kernel has tun devices, which pings need.
     pub has_tun: bool,
     /// Folder of the project's guest programs, as seen in the guest.
-    pub programs: String,
+    pub bin_dir: String,
     /// Whether its processor is an emulated one.
     pub is_emulated: bool,
     /// Whether the link is known to carry half-close; else the placement says so.
-    pub carries_half_close: bool,
+    pub supports_half_close: bool,
 }
 
-impl GuestPlace {
+impl GuestEnvironment {
     /// `/nova/...` in a command names a guest program, wherever those are in this kind of guest.
-    fn translate(&self, word: &str) -> String {
-        match word.strip_prefix("/nova/") {
-            Some(rest) => format!("{}/{rest}", self.programs),
-            None => word.to_owned(),
+    fn translate(&self, arg: &str) -> String {
+        match arg.strip_prefix("/nova/") {
+            Some(rest) => format!("{}/{rest}", self.bin_dir),
+            None => arg.to_owned(),
         }
     }
 }

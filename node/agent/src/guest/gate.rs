@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use nova_proto::link::RELAY_READY;
 
-use super::PodFolders;
-use crate::children::Owned;
+use super::PodDirs;
+use crate::children::ManagedProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long the guest's driver has almost certainly started, and the console line was lost or garbled.
@@ -30,11 +30,11 @@ pub(super) struct SocketGate {
 }
 
 impl SocketGate {
-    pub(super) fn new(folders: &PodFolders, socket_file: &str) -> Self {
+    pub(super) fn new(dirs: &PodDirs, socket_file: &str) -> Self {
         Self {
-            socket: folders.shared.join(socket_file),
-            hidden: folders.shared.join(format!("{socket_file}.booting")),
-            console: folders.console(),
+            socket: dirs.shared.join(socket_file),
+            hidden: dirs.shared.join(format!("{socket_file}.booting")),
+            console: dirs.console_log(),
         }
     }
 
@@ -46,10 +46,10 @@ impl SocketGate {
     /// Starts a task that restores the socket once the guest's relay listens, unless the socket is not hidden.
     ///
     /// The task ends only when it is stopped or fails, so it is supervised like the guest's processes.
-    pub(super) fn open_when_ready(self) -> Option<Owned> {
+    pub(super) fn open_when_ready(self) -> Option<ManagedProcess> {
         fs::symlink_metadata(&self.hidden).ok()?;
         let console = self.console.clone();
-        Some(Owned::watched("vsock socket gate", 0, &console, |stop| async move {
+        Some(ManagedProcess::with_monitor("vsock socket gate", 0, &console, |stop| async move {
             tokio::select! {
                 Err(error) = self.wait_and_open() => format!("failed to publish {}: {error}", self.socket.display()),
                 _ = stop => "stopped".to_owned(),

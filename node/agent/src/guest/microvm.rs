@@ -12,14 +12,14 @@ use std::{fs, io};
 
 use nova_images::{BaseImage, ImageSpec, Machine};
 
-use super::config::{GuestPlace, Link};
+use super::config::{GuestEnvironment, Link};
 use super::gate::SocketGate;
-use super::{Accel, Boot, Guest, GuestError, config_bytes, failed, wait_for_socket};
-use crate::children::Owned;
+use super::{Accel, BootSpec, Guest, GuestError, config_bytes, io_error, wait_for_socket};
+use crate::children::ManagedProcess;
 use crate::launch::Launch;
 
 /// The CID behind each vhost-device-vsock, where nobody else sees it.
-const OWN_CID: u32 = 3;
+const DEVICE_GUEST_CID: u32 = 3;
 /// Makes the kernel serve a guest's vsock. Root's, like all that can speak to every guest.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
 /// Memory when a placement names none, in MiB.
@@ -27,7 +27,7 @@ const DEFAULT_MEMORY_MIB: u32 = 256;
 
 /// Who serves the vsock of microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Vsock {
+pub enum VsockBackend {
     /// `vhost-device-vsock`, a process for each guest: supervisors know guests by their sockets.
     Device(PathBuf),
     /// This machine's kernel: supervisors know guests by their CIDs.
@@ -42,7 +42,7 @@ pub struct MicrovmOptions {
     /// `qemu-system-x86_64`.
     pub qemu: PathBuf,
     /// Who serves their vsock.
-    pub vsock: Vsock,
+    pub vsock: VsockBackend,
     /// Guest kernel.
     pub kernel: PathBuf,
     /// Machine type.
@@ -65,8 +65,8 @@ impl Microvm {
     /// When a program or a part of the image is missing.
     pub fn prepare(mut options: MicrovmOptions, image: &ImageSpec, run_dir: &Path) -> Result<Self, GuestError> {
         let vsock = match &options.vsock {
-            Vsock::Device(program) => (program.as_path(), "install it, or name it with --vhost-device-vsock"),
-            Vsock::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
+            VsockBackend::Device(program) => (program.as_path(), "install it, or name it with --vhost-device-vsock"),
+            VsockBackend::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
         };
         for (path, remedy) in [(options.qemu.as_path(), "install it, or name it with --qemu"), vsock] {
             if !path.exists() {
@@ -74,45 +74,45 @@ impl Microvm {
             }
         }
         let base = image.build(&run_dir.join("base.cpio"))?;
-        options.accel = options.accel.choose(&options.qemu, &options.kernel)?;
+        options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
-            readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(failed("copy", &options.kernel))?;
+            readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
         tracing::info!(accel = options.accel.name(), machine = ?options.machine, "microVMs are ready to start");
         Ok(Self { options, base })
     }
 
     /// Files that every guest is started with.
-    pub(super) fn needs(&self) -> Vec<PathBuf> {
+    pub(super) fn required_files(&self) -> Vec<PathBuf> {
         let MicrovmOptions { self_exe, qemu, vsock, kernel, .. } = &self.options;
         let vsock = match vsock {
-            Vsock::Device(program) => program.clone(),
-            Vsock::Kernel => VHOST_VSOCK.into(),
+            VsockBackend::Device(program) => program.clone(),
+            VsockBackend::Kernel => VHOST_VSOCK.into(),
         };
         [self_exe, qemu, kernel, &self.base.file].into_iter().cloned().chain([vsock]).collect()
     }
 
     /// Who serves the guests' vsock.
-    pub(super) fn vsock(&self) -> &Vsock {
+    pub(super) fn vsock(&self) -> &VsockBackend {
         &self.options.vsock
     }
 
-    pub(super) async fn start(&self, boot: &Boot<'_>) -> Result<Guest, GuestError> {
+    pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         if boot.placement.guest.command.is_empty() {
             return Err(GuestError::Placement("guest.command is empty: name the program that the guest runs".into()));
         }
-        let own = &boot.folders.own;
-        let initrd = own.join("initrd.cpio");
-        self.base.with_pod_segment(&config_bytes(boot, self.place())?, &initrd)?;
-        let uplink = boot.folders.of_vmm().join("vhost.sock");
-        let serial = boot.folders.console();
-        give_files(boot.vmm_user, &initrd, &serial).map_err(failed("give to its VMM what is in", own))?;
+        let private_dir = &boot.dirs.private;
+        let initrd = private_dir.join("initrd.cpio");
+        self.base.write_with_pod_segment(&config_bytes(boot, self.guest_env())?, &initrd)?;
+        let uplink = boot.dirs.vmm_dir().join("vhost.sock");
+        let serial = boot.dirs.console_log();
+        chown_vmm_files(boot.vmm_user, &initrd, &serial).map_err(io_error("give to its VMM what is in", private_dir))?;
         let backend = match &self.options.vsock {
-            Vsock::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
-            Vsock::Kernel => Vec::new(),
+            VsockBackend::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
+            VsockBackend::Kernel => Vec::new(),
         };
         let vsock = self.vsock_device(boot.cid, &uplink);
         let command = self.qemu(boot.placement.guest.memory_mib, &initrd, vsock, &serial);
-        let mut launch = Launch::in_own_network(command).as_vmm(boot.vmm_user);
+        let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user);
         if boot.cid.is_some() {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
         }
@@ -121,30 +121,30 @@ impl Microvm {
     }
 
     /// Starts the process between the pod's hybrid socket and `uplink`, which QEMU connects to, and the socket's gate.
-    async fn serve_vsock(&self, program: &Path, boot: &Boot<'_>, uplink: &Path) -> Result<Vec<Owned>, GuestError> {
+    async fn serve_vsock(&self, program: &Path, boot: &BootSpec<'_>, uplink: &Path) -> Result<Vec<ManagedProcess>, GuestError> {
         let _ = fs::remove_file(uplink);
-        let socket = boot.folders.shared.join(&boot.placement.socket_file);
-        let vm = format!("guest-cid={OWN_CID},socket={},uds-path={}", uplink.display(), socket.display());
+        let socket = boot.dirs.shared.join(&boot.placement.socket_file);
+        let vm = format!("guest-cid={DEVICE_GUEST_CID},socket={},uds-path={}", uplink.display(), socket.display());
         let command = vec![program.display().to_string(), "--vm".into(), vm];
-        let device = Launch::in_own_network(command).without_links_in(&boot.folders.shared).as_vmm(boot.vmm_user);
+        let device = Launch::with_private_network(command).no_symlinks_in(&boot.dirs.shared).as_vmm(boot.vmm_user);
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
         wait_for_socket(&socket, &vhost).await?;
-        let gate = SocketGate::new(boot.folders, &boot.placement.socket_file);
-        gate.close().map_err(failed("rename", &socket))?;
+        let gate = SocketGate::new(boot.dirs, &boot.placement.socket_file);
+        gate.close().map_err(io_error("rename", &socket))?;
         Ok(gate.open_when_ready().into_iter().chain([vhost]).collect())
     }
 
-    fn place(&self) -> GuestPlace {
-        GuestPlace {
+    fn guest_env(&self) -> GuestEnvironment {
+        GuestEnvironment {
             link: Link::Vsock { host_cid: 2 },
             modules: self.base.modules.clone(),
             is_guest_init: true,
             separate_users: true,
             has_tun: true,
-            programs: "/nova".into(),
+            bin_dir: "/nova".into(),
             is_emulated: self.options.accel != Accel::Kvm,
-            carries_half_close: self.options.vsock == Vsock::Kernel,
+            supports_half_close: self.options.vsock == VsockBackend::Kernel,
         }
     }
 
@@ -171,21 +171,21 @@ impl Microvm {
             Machine::Microvm => "microvm,memory-backend=mem",
             Machine::Q35 => "q35,memory-backend=mem",
         };
-        let mut words = vec![self.options.qemu.display().to_string()];
-        words.extend(
+        let mut args = vec![self.options.qemu.display().to_string()];
+        args.extend(
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
         );
-        words.extend(self.options.accel.qemu_args());
-        words.extend(["-smp", "1", "-machine", machine, "-m"].map(String::from));
-        words.push(memory.to_string());
+        args.extend(self.options.accel.qemu_args());
+        args.extend(["-smp", "1", "-machine", machine, "-m"].map(String::from));
+        args.push(memory.to_string());
         // vhost-user: the device process maps the guest's memory, so it must be shared.
-        words.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
-        words.extend(vsock);
-        words.extend(["-serial".into(), format!("file:{}", serial.display())]);
-        words.extend(["-kernel".into(), self.options.kernel.display().to_string()]);
-        words.extend(["-initrd".into(), initrd.display().to_string()]);
-        words.extend(["-append".into(), self.kernel_command_line()]);
-        words
+        args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
+        args.extend(vsock);
+        args.extend(["-serial".into(), format!("file:{}", serial.display())]);
+        args.extend(["-kernel".into(), self.options.kernel.display().to_string()]);
+        args.extend(["-initrd".into(), initrd.display().to_string()]);
+        args.extend(["-append".into(), self.kernel_command_line()]);
+        args
     }
 
     fn kernel_command_line(&self) -> String {
@@ -206,7 +206,7 @@ fn readable_copy(kernel: &Path, copy: &Path) -> io::Result<PathBuf> {
 }
 
 /// Makes the log of the guest's console, and lets the VMM's user read its image and write that log, and nothing else that lies there.
-fn give_files(vmm_user: Option<u32>, initrd: &Path, serial: &Path) -> io::Result<()> {
+fn chown_vmm_files(vmm_user: Option<u32>, initrd: &Path, serial: &Path) -> io::Result<()> {
     let _ = fs::remove_file(serial);
     fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(serial)?;
     for file in [initrd, serial] {

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use nova_images::{APP_UID, RELAY_UID};
 
-use super::config::{GuestPlace, Link, LinkPorts};
-use super::{Boot, Guest, GuestError, config_bytes, failed, wait_for_socket};
+use super::config::{GuestEnvironment, Link, LinkPorts};
+use super::{BootSpec, Guest, GuestError, config_bytes, io_error, wait_for_socket};
 use crate::launch::{Launch, Mounts};
 
 /// Where the launcher puts things in a process guest.
@@ -38,37 +38,37 @@ fn has_tun() -> bool {
 }
 
 impl ProcessGuests {
-    pub(super) fn place(link: &str) -> GuestPlace {
-        GuestPlace {
+    pub(super) fn guest_env(link: &str) -> GuestEnvironment {
+        GuestEnvironment {
             link: Link::Unix { dir: link.to_owned() },
             modules: Vec::new(),
             is_guest_init: false,
             separate_users: has_separate_users(),
             has_tun: has_tun(),
-            programs: format!("{GUEST_RUN}/bin"),
+            bin_dir: format!("{GUEST_RUN}/bin"),
             is_emulated: false,
-            carries_half_close: false,
+            supports_half_close: false,
         }
     }
 
     /// Files that every guest is started with.
-    pub(super) fn needs(&self) -> Vec<PathBuf> {
+    pub(super) fn required_files(&self) -> Vec<PathBuf> {
         vec![self.self_exe.clone(), self.bin_dir.join("nova-init"), self.bin_dir.join("nova-relay")]
     }
 
-    pub(super) async fn start(&self, boot: &Boot<'_>) -> Result<Guest, GuestError> {
+    pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         if boot.placement.guest.command.is_empty() {
             return Err(GuestError::Placement("guest.command is empty: name the program that the guest runs".into()));
         }
-        let own = &boot.folders.own;
-        let link = own.join("link");
-        make_link_folder(&link)?;
-        write_config(boot, &Self::place(&format!("{GUEST_RUN}/link")))?;
-        let socket = boot.folders.shared.join(&boot.placement.socket_file);
-        let mux = self.mux(&socket, &link, boot.ports).without_links_in(&boot.folders.shared);
+        let private_dir = &boot.dirs.private;
+        let link = private_dir.join("link");
+        create_link_dir(&link)?;
+        write_config(boot, &Self::guest_env(&format!("{GUEST_RUN}/link")))?;
+        let socket = boot.dirs.shared.join(&boot.placement.socket_file);
+        let mux = self.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared);
         let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
         wait_for_socket(&socket, &mux).await?;
-        let guest = boot.launch("guest", &self.self_exe, self.init(own, link), "guest.log")?;
+        let guest = boot.launch("guest", &self.self_exe, self.init(private_dir, link), "guest.log")?;
         Ok(Guest { children: vec![guest, mux], sandbox: None })
     }
 
@@ -79,39 +79,39 @@ impl ProcessGuests {
         for port in ports.host.iter().chain(&ports.syscalls) {
             command.extend(["--host-port".into(), port.to_string()]);
         }
-        Launch::in_own_network(command)
+        Launch::with_private_network(command)
     }
 
-    fn init(&self, own: &Path, link: PathBuf) -> Launch {
+    fn init(&self, private_dir: &Path, link: PathBuf) -> Launch {
         let command =
             [format!("{GUEST_RUN}/bin/nova-init"), "--config".into(), format!("{GUEST_RUN}/guest.json")].to_vec();
         let mounts = Mounts {
-            stage: own.join("stage"),
-            config: own.join("guest.json"),
+            stage: private_dir.join("stage"),
+            config: private_dir.join("guest.json"),
             programs: self.bin_dir.clone(),
             link,
             sockets_gid: has_separate_users().then_some(APP_UID),
             hide: self.hide.clone(),
         };
-        Launch::in_own_network(command).with_mounts(mounts)
+        Launch::with_private_network(command).with_mounts(mounts)
     }
 }
 
 /// Writes `guest.json` for its owner only.
-pub(super) fn write_config(boot: &Boot<'_>, place: &GuestPlace) -> Result<(), GuestError> {
+pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) -> Result<(), GuestError> {
     use std::io::Write;
-    let path = boot.folders.own.join("guest.json");
+    let path = boot.dirs.private.join("guest.json");
     let _ = fs::remove_file(&path);
     let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    let bytes = config_bytes(boot, place.clone())?;
-    file.and_then(|mut file| file.write_all(&bytes)).map_err(failed("write", &path))
+    let bytes = config_bytes(boot, guest_env.clone())?;
+    file.and_then(|mut file| file.write_all(&bytes)).map_err(io_error("write", &path))
 }
 
 /// Relay and app have different users and both make sockets here; sticky, so that neither can replace the other's.
-fn make_link_folder(link: &Path) -> Result<(), GuestError> {
+fn create_link_dir(link: &Path) -> Result<(), GuestError> {
     let _ = fs::remove_dir_all(link);
-    fs::create_dir_all(link).map_err(failed("make", link))?;
-    fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(failed("set the mode of", link))
+    fs::create_dir_all(link).map_err(io_error("make", link))?;
+    fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(io_error("set the mode of", link))
 }
 
 /// Whether relay and app can have users of their own here.
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relay_and_app_have_users_of_their_own_only_where_those_exist() {
+    fn detects_mapped_relay_and_app_uids() {
         assert!(!has_uids("         0       1000          1\n"));
         assert!(!has_uids(""));
         assert!(has_uids("         0          0 4294967295\n"));

@@ -14,7 +14,7 @@ use nova_profile::{Arch, filter_for_vmm};
 use super::sys;
 
 /// What runs virtual machines at the speed of the processor.
-const KVM: &str = "/dev/kvm";
+const KVM_DEVICE: &str = "/dev/kvm";
 
 /// Runs a program that was opened before: its new user may not be able to reach the folder that it lies in.
 pub(super) fn command(program: &str, file: &File) -> Command {
@@ -30,13 +30,13 @@ pub(super) fn enter(user: Option<u32>) -> anyhow::Result<()> {
     }
     let arch = Arch::ALL.into_iter().find(|arch| arch.as_str() == std::env::consts::ARCH);
     let Some(arch) = arch else { bail!("no filter of system calls is known for {}", std::env::consts::ARCH) };
-    sys::filter(&filter_for_vmm(arch)).context("the kernel takes no filter of system calls")
+    sys::install_seccomp_filter(&filter_for_vmm(arch)).context("the kernel takes no filter of system calls")
 }
 
 fn become_user(user: u32) -> nix::Result<()> {
     let (uid, gid) = (Uid::from_raw(user), Gid::from_raw(user));
     // The group that may use the processor's virtualisation; never root's.
-    let kvm = fs::metadata(KVM).ok().map(|device| device.gid()).filter(|group| *group != 0).map(Gid::from_raw);
+    let kvm = fs::metadata(KVM_DEVICE).ok().map(|device| device.gid()).filter(|group| *group != 0).map(Gid::from_raw);
     setgroups(kvm.as_slice())?;
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)

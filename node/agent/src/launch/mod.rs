@@ -35,18 +35,18 @@ use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
 use serde::{Deserialize, Serialize};
 
-pub use vacate::{end_all_of, leave_nobody};
+pub use vacate::{kill_user_processes, vacate_uid};
 
 /// Name of the hidden sub-command.
 pub const SUBCOMMAND: &str = "launch";
 /// Time between asking a guest to end and killing it.
-const PATIENCE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// The same for a supervisor, which has connections to finish.
-const PATIENCE_WITH_SUPERVISORS: Duration = Duration::from_secs(10);
+const SUPERVISOR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// What the one who stands over a supervisor may take longer than that.
-const MARGIN: Duration = Duration::from_secs(3);
+const MONITOR_MARGIN: Duration = Duration::from_secs(3);
 /// What to do where the system lets us make no namespaces.
-const REMEDY: &str =
+const UNSHARE_ERROR: &str =
     "cannot make namespaces: run nova-agent as root, or inside `unshare --user --map-root-user --net --mount`";
 
 /// What a child is given.
@@ -108,7 +108,7 @@ pub struct Mounts {
 impl Launch {
     /// A child of this process in a network namespace with nothing but `lo`.
     #[must_use]
-    pub fn in_own_network(command: Vec<String>) -> Self {
+    pub fn with_private_network(command: Vec<String>) -> Self {
         Self::new(command, Network::Own)
     }
 
@@ -135,8 +135,8 @@ impl Launch {
     /// The same for a child with our rights that uses what a supervisor can write too. A link there would lead it to sockets that only
     /// we may open.
     #[must_use]
-    pub fn without_links_in(self, folder: &Path) -> Self {
-        Self { without_links: Some(folder.to_owned()), ..self }
+    pub fn no_symlinks_in(self, dir: &Path) -> Self {
+        Self { without_links: Some(dir.to_owned()), ..self }
     }
 
     /// The same with process and mount namespaces of its own.
@@ -159,20 +159,20 @@ impl Launch {
 
     /// The same for a child that goes on when we end. Somebody must give it the word once it is written down.
     #[must_use]
-    pub fn outliving_us(self) -> Self {
+    pub fn detached(self) -> Self {
         Self { parent: None, ..self }
     }
 
     /// Whether it waits for the word: one byte on its standard input.
     #[must_use]
-    pub fn outlives_us(&self) -> bool {
+    pub fn is_detached(&self) -> bool {
         self.parent.is_none()
     }
 
     /// How long it may take to end when it is asked to.
     #[must_use]
-    pub fn patience(&self) -> Duration {
-        if self.is_supervisor() { PATIENCE_WITH_SUPERVISORS + MARGIN } else { PATIENCE }
+    pub fn grace_period(&self) -> Duration {
+        if self.is_supervisor() { SUPERVISOR_GRACE_PERIOD + MONITOR_MARGIN } else { GRACE_PERIOD }
     }
 
     /// The arguments with which our own program does it. There is no secret in them.
@@ -185,26 +185,26 @@ impl Launch {
     ///
     /// # Errors
     /// When the system refuses a namespace or a mount, or when the program cannot be run.
-    pub fn run(text: &str) -> anyhow::Result<ExitCode> {
-        let launch: Self = serde_json::from_str(text).context("not a launch description")?;
+    pub fn run(json: &str) -> anyhow::Result<ExitCode> {
+        let launch: Self = serde_json::from_str(json).context("not a launch description")?;
         if launch.inner {
-            return launch.become_first_process();
+            return launch.run_inner();
         }
         match launch.parent {
-            Some(parent) => die_with_parent(parent, launch.end_of_parent())?,
-            None => wait_for_the_word()?,
+            Some(parent) => die_with_parent(parent, launch.parent_death_signal())?,
+            None => wait_for_start_signal()?,
         }
         launch.enter_network()?;
         if launch.mounts.is_some() {
-            unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID).context(REMEDY)?;
-            return launch.stand_over_child(None);
+            unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID).context(UNSHARE_ERROR)?;
+            return launch.monitor_child(None);
         }
         if launch.is_supervisor() && launch.parent.is_some() {
-            return launch.stand_over_child(Some(PATIENCE_WITH_SUPERVISORS));
+            return launch.monitor_child(Some(SUPERVISOR_GRACE_PERIOD));
         }
-        if let Some(folder) = &launch.without_links {
-            unshare(CloneFlags::CLONE_NEWNS).context(REMEDY)?;
-            mounts::follow_no_links(folder)?;
+        if let Some(dir) = &launch.without_links {
+            unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
+            mounts::remount_nosymfollow(dir)?;
         }
         launch.exec()
     }
@@ -214,13 +214,13 @@ impl Launch {
     }
 
     /// What the kernel tells us when our parent ends. Who stands over a supervisor must have time to end it.
-    fn end_of_parent(&self) -> Signal {
+    fn parent_death_signal(&self) -> Signal {
         if self.is_supervisor() { Signal::SIGTERM } else { Signal::SIGKILL }
     }
 
     fn enter_network(&self) -> anyhow::Result<()> {
         match &self.network {
-            Network::Own => unshare(CloneFlags::CLONE_NEWNET).context(REMEDY),
+            Network::Own => unshare(CloneFlags::CLONE_NEWNET).context(UNSHARE_ERROR),
             Network::OfSupervisor(None) => Ok(()),
             Network::OfSupervisor(Some(path)) => {
                 let file = File::open(path).with_context(|| format!("no network namespace {}", path.display()))?;
@@ -265,7 +265,7 @@ fn die_with_parent(parent: i32, signal: Signal) -> anyhow::Result<()> {
 }
 
 /// Nothing is running yet that nobody would find.
-fn wait_for_the_word() -> anyhow::Result<()> {
+fn wait_for_start_signal() -> anyhow::Result<()> {
     io::stdin().read_exact(&mut [0]).context("the parent is gone")?;
     // What a terminal sends to all of its programs is not for us.
     nix::unistd::setsid().context("cannot leave the parent's session")?;

@@ -11,15 +11,15 @@ use super::Mounts;
 
 const NONE: Option<&str> = None;
 /// MS_NOSYMFOLLOW, which Linux has since 5.10.
-const NO_LINKS: MsFlags = MsFlags::from_bits_retain(256);
+const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 
 /// Sees to it that this process, in a mount namespace of its own, follows no link in `folder`.
-pub(super) fn follow_no_links(folder: &Path) -> anyhow::Result<()> {
+pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
     // What is unmounted on the node must go here too, or it would stay in use.
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot keep mounts to ourselves")?;
-    bind(folder, folder)?;
-    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | NO_LINKS | flags_to_keep(folder)?;
-    mount(NONE, folder, NONE, flags, NONE).with_context(|| format!("cannot refuse links in {}", folder.display()))
+    bind(dir, dir)?;
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MS_NOSYMFOLLOW | locked_flags(dir)?;
+    mount(NONE, dir, NONE, flags, NONE).with_context(|| format!("cannot refuse links in {}", dir.display()))
 }
 
 impl Mounts {
@@ -35,16 +35,16 @@ impl Mounts {
         set_mode(&nova, 0o755)?;
         set_mode(&hosts, 0o644)?;
         fs::copy(&self.config, nova.join("guest.json")).context("cannot copy guest.json")?;
-        self.make_sockets(&nova.join("sockets"))?;
+        self.mount_socket_dir(&nova.join("sockets"))?;
         let programs = nova.join("bin");
-        bind_folder(&self.programs, &programs)?;
-        let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | flags_to_keep(&programs)?;
+        bind_dir(&self.programs, &programs)?;
+        let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(&programs)?;
         mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
-        bind_folder(&self.link, &nova.join("link"))?;
+        bind_dir(&self.link, &nova.join("link"))?;
         bind(&hosts, Path::new("/etc/hosts"))?;
         bind(&self.stage, Path::new("/run"))?;
-        for folder in self.hide.iter().filter(|folder| folder.exists()) {
-            tmpfs(folder, "mode=0755,size=4k")?;
+        for dir in self.hide.iter().filter(|dir| dir.exists()) {
+            tmpfs(dir, "mode=0755,size=4k")?;
         }
         tmpfs(Path::new("/tmp"), "mode=1777")?;
         // In a container parts of /proc may be covered, and then the kernel refuses a fresh one: the old one serves too.
@@ -53,11 +53,11 @@ impl Mounts {
     }
 
     /// The app makes its ingress sockets here, as in a microVM: the relay is in their group, and follows no link.
-    fn make_sockets(&self, at: &Path) -> anyhow::Result<()> {
-        fs::create_dir(at)?;
-        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | NO_LINKS;
+    fn mount_socket_dir(&self, target: &Path) -> anyhow::Result<()> {
+        fs::create_dir(target)?;
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MS_NOSYMFOLLOW;
         let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", self.sockets_gid.unwrap_or(0));
-        mount(Some("tmpfs"), at, Some("tmpfs"), flags, Some(options.as_str()))
+        mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options.as_str()))
             .context("cannot make the folder of sockets")
     }
 }
@@ -66,13 +66,13 @@ fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-fn tmpfs(at: &Path, options: &str) -> anyhow::Result<()> {
+fn tmpfs(target: &Path, options: &str) -> anyhow::Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), at, Some("tmpfs"), flags, Some(options))
-        .with_context(|| format!("cannot cover {}", at.display()))
+    mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options))
+        .with_context(|| format!("cannot cover {}", target.display()))
 }
 
-fn bind_folder(from: &Path, to: &Path) -> anyhow::Result<()> {
+fn bind_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
     fs::create_dir(to).with_context(|| format!("cannot make {}", to.display()))?;
     bind(from, to)
 }
@@ -83,11 +83,11 @@ fn bind(from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 /// A remount in a user namespace must keep the locked flags of the mount.
-fn flags_to_keep(path: &Path) -> anyhow::Result<MsFlags> {
+fn locked_flags(path: &Path) -> anyhow::Result<MsFlags> {
     use nix::sys::statvfs::{FsFlags, statvfs};
-    let have = statvfs(path).context("cannot read mount flags")?.flags();
-    let mut keep = MsFlags::empty();
-    for (has, flag) in [
+    let current = statvfs(path).context("cannot read mount flags")?.flags();
+    let mut locked = MsFlags::empty();
+    for (fs_flag, flag) in [
         (FsFlags::ST_NOSUID, MsFlags::MS_NOSUID),
         (FsFlags::ST_NODEV, MsFlags::MS_NODEV),
         (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
@@ -95,9 +95,9 @@ fn flags_to_keep(path: &Path) -> anyhow::Result<MsFlags> {
         (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
     ] {
-        if have.contains(has) {
-            keep |= flag;
+        if current.contains(fs_flag) {
+            locked |= flag;
         }
     }
-    Ok(keep)
+    Ok(locked)
 }

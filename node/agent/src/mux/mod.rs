@@ -23,9 +23,9 @@ use crate::sockets::{self, SocketError};
 /// Connections that one guest may have: what the hybrid muxers of the VMMs allow.
 const MAX_CONNECTIONS: usize = 1023;
 /// Time for the `CONNECT` line.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes per copy step.
-const BUFFER: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;
 
 /// Where a muxer stands between host and guest.
 #[derive(Debug, Clone)]
@@ -51,10 +51,10 @@ impl Mux {
             // The folder is private to the guest, whose relay has another uid than we: anybody in there may dial.
             let listener = listen_in_guest(&mux.guest.join(format!("host_{port}")))?;
             let target = PathBuf::from(format!("{}_{port}", mux.socket.display()));
-            tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| from_guest(stream, target.clone())));
+            tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| forward_from_guest(stream, target.clone())));
         }
         let listener = sockets::listen(&mux.socket, 0o660, None)?;
-        tasks.spawn(accept(listener, permits, move |stream| from_host(stream, mux.guest.clone())));
+        tasks.spawn(accept(listener, permits, move |stream| forward_from_host(stream, mux.guest.clone())));
         while tasks.join_next().await.is_some() {}
         Ok(())
     }
@@ -62,10 +62,10 @@ impl Mux {
 
 fn listen_in_guest(path: &Path) -> Result<UnixListener, SocketError> {
     use std::os::unix::fs::PermissionsExt;
-    let failed = |source| SocketError::Io { what: "listen at", path: path.to_path_buf(), source };
+    let io_error = |source| SocketError::Io { operation: "listen at", path: path.to_path_buf(), source };
     let _ = std::fs::remove_file(path);
-    let listener = UnixListener::bind(path).map_err(failed)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map_err(failed)?;
+    let listener = UnixListener::bind(path).map_err(io_error)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map_err(io_error)?;
     Ok(listener)
 }
 
@@ -82,38 +82,38 @@ where
         };
         // Over the limit: the stream is dropped, which the dialler sees as an end of file.
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-        let work = handle(stream);
+        let connection = handle(stream);
         tokio::spawn(async move {
-            work.await;
+            connection.await;
             drop(permit);
         });
     }
 }
 
-async fn from_guest(stream: UnixStream, target: PathBuf) {
+async fn forward_from_guest(stream: UnixStream, target: PathBuf) {
     if let Ok(host) = UnixStream::connect(&target).await {
         copy(stream, host).await;
     }
 }
 
-async fn from_host(mut stream: UnixStream, guest: PathBuf) {
-    let Ok(Some(port)) = tokio::time::timeout(HANDSHAKE_DEADLINE, read_connect(&mut stream)).await else { return };
-    let Ok(inner) = UnixStream::connect(guest.join(format!("guest_{port}"))).await else { return };
+async fn forward_from_host(mut stream: UnixStream, guest: PathBuf) {
+    let Ok(Some(port)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_connect(&mut stream)).await else { return };
+    let Ok(guest_stream) = UnixStream::connect(guest.join(format!("guest_{port}"))).await else { return };
     if stream.write_all(format!("OK {port}\n").as_bytes()).await.is_ok() {
-        copy(stream, inner).await;
+        copy(stream, guest_stream).await;
     }
 }
 
 /// Reads byte by byte, since the first byte after the line belongs to the guest.
 async fn read_connect(stream: &mut UnixStream) -> Option<u32> {
-    let mut line = Vec::with_capacity(link::HYBRID_LINE_MAX);
+    let mut line = Vec::with_capacity(link::MAX_HYBRID_LINE_LEN);
     loop {
         let byte = stream.read_u8().await.ok()?;
         if byte == b'\n' {
             return link::parse_hybrid_connect(&line);
         }
         line.push(byte);
-        if line.len() >= link::HYBRID_LINE_MAX {
+        if line.len() >= link::MAX_HYBRID_LINE_LEN {
             return None;
         }
     }
@@ -124,13 +124,13 @@ async fn copy(left: UnixStream, right: UnixStream) {
     let (left_read, left_write) = split(left);
     let (right_read, right_write) = split(right);
     tokio::select! {
-        () = one_way(left_read, right_write) => {}
-        () = one_way(right_read, left_write) => {}
+        () = copy_until_eof(left_read, right_write) => {}
+        () = copy_until_eof(right_read, left_write) => {}
     }
 }
 
-async fn one_way(mut from: ReadHalf<UnixStream>, mut to: WriteHalf<UnixStream>) {
-    let mut buffer = vec![0; BUFFER];
+async fn copy_until_eof(mut from: ReadHalf<UnixStream>, mut to: WriteHalf<UnixStream>) {
+    let mut buffer = vec![0; BUFFER_SIZE];
     while let Ok(count) = from.read(&mut buffer).await {
         let Some(chunk) = buffer.get(..count).filter(|chunk| !chunk.is_empty()) else { return };
         if to.write_all(chunk).await.is_err() {

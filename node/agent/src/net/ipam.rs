@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::children::Records;
+use crate::children::RecordStore;
 use crate::history::now_ms;
 
 /// The pool.
@@ -21,7 +21,7 @@ pub struct Ipam {
     cooldown: Duration,
     leases: Mutex<BTreeMap<IpAddr, Lease>>,
     changed: watch::Sender<()>,
-    records: Records<LeaseRecord>,
+    records: RecordStore<LeaseRecord>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,10 +41,10 @@ struct LeaseRecord {
 
 impl LeaseRecord {
     /// What is left of the rest. Nobody knows when a pod without an agent has ended, so its address rests from now on.
-    fn rest(&self, cooldown: Duration) -> Duration {
-        let left = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
+    fn remaining_cooldown(&self, cooldown: Duration) -> Duration {
+        let time_until = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
         // A clock that was put back must not keep it for ever.
-        self.rests_until_ms.map_or(cooldown, left).min(cooldown)
+        self.rests_until_ms.map_or(cooldown, time_until).min(cooldown)
     }
 }
 
@@ -53,16 +53,16 @@ impl Ipam {
     ///
     /// # Errors
     /// When the folder cannot be made or read.
-    pub fn open(cooldown: Duration, folder: &Path) -> io::Result<Self> {
-        let (records, left) = Records::<LeaseRecord>::open(folder, true)?;
+    pub fn open(cooldown: Duration, dir: &Path) -> io::Result<Self> {
+        let (records, stored) = RecordStore::<LeaseRecord>::open(dir, true)?;
         let mut leases = BTreeMap::new();
-        for (name, record) in left {
-            let rest = record.rest(cooldown);
+        for (name, record) in stored {
+            let remaining = record.remaining_cooldown(cooldown);
             match name.parse::<IpAddr>() {
-                Ok(ip) if !rest.is_zero() => {
-                    leases.insert(ip, Lease::Cooling { last: record.pod, until: Instant::now() + rest });
+                Ok(ip) if !remaining.is_zero() => {
+                    leases.insert(ip, Lease::Cooling { last: record.pod, until: Instant::now() + remaining });
                 }
-                _ => records.forget(&name),
+                _ => records.remove(&name),
             }
         }
         Ok(Self { cooldown, leases: Mutex::new(leases), changed: watch::Sender::new(()), records })
@@ -72,13 +72,13 @@ impl Ipam {
     pub async fn acquire(&self, ip: IpAddr, pod: &str) {
         let mut changed = self.changed.subscribe();
         loop {
-            let wait = match self.try_acquire(ip, pod) {
+            let free_at = match self.try_acquire(ip, pod) {
                 Ok(()) => return,
-                Err(wait) => wait,
+                Err(free_at) => free_at,
             };
             tokio::select! {
                 _ = changed.changed() => {}
-                () = sleep_until(wait) => {}
+                () = sleep_until(free_at) => {}
             }
         }
     }
@@ -91,7 +91,7 @@ impl Ipam {
         if held {
             leases.insert(ip, Lease::Cooling { last: pod.to_owned(), until: Instant::now() + self.cooldown });
             let cooldown = u64::try_from(self.cooldown.as_millis()).unwrap_or(u64::MAX);
-            self.write_down(ip, pod, Some(now_ms().saturating_add(cooldown)));
+            self.persist(ip, pod, Some(now_ms().saturating_add(cooldown)));
         }
         drop(leases);
         self.changed.send_replace(());
@@ -123,13 +123,13 @@ impl Ipam {
             _ => {}
         }
         leases.insert(ip, Lease::Held(pod.to_owned()));
-        self.write_down(ip, pod, None);
+        self.persist(ip, pod, None);
         Ok(())
     }
 
     /// Called with the leases locked, so that no older state comes last.
-    fn write_down(&self, ip: IpAddr, pod: &str, rests_until_ms: Option<u64>) {
-        self.records.change(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), rests_until_ms });
+    fn persist(&self, ip: IpAddr, pod: &str, rests_until_ms: Option<u64>) {
+        self.records.update(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), rests_until_ms });
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Lease>> {
@@ -137,8 +137,8 @@ impl Ipam {
     }
 }
 
-async fn sleep_until(wait: Option<Instant>) {
-    match wait {
+async fn sleep_until(free_at: Option<Instant>) {
+    match free_at {
         Some(until) => tokio::time::sleep_until(until).await,
         None => std::future::pending().await,
     }
@@ -151,8 +151,8 @@ mod tests {
     const COOLDOWN: Duration = Duration::from_millis(80);
 
     fn ipam(cooldown: Duration) -> (Ipam, tempfile::TempDir) {
-        let folder = tempfile::tempdir().expect("a folder");
-        (Ipam::open(cooldown, folder.path()).expect("opened"), folder)
+        let dir = tempfile::tempdir().expect("a folder");
+        (Ipam::open(cooldown, dir.path()).expect("opened"), dir)
     }
 
     fn ip() -> IpAddr {
@@ -160,8 +160,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_pod_gets_an_address_only_after_its_cooldown() {
-        let (ipam, _folder) = ipam(COOLDOWN);
+    async fn reassigns_address_after_cooldown() {
+        let (ipam, _dir) = ipam(COOLDOWN);
         ipam.acquire(ip(), "old").await;
         assert_eq!(ipam.try_acquire(ip(), "new"), Err(None), "still held");
         let start = Instant::now();
@@ -171,8 +171,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_same_pod_comes_back_at_once_and_a_stranger_cannot_release() {
-        let (ipam, _folder) = ipam(Duration::from_hours(1));
+    async fn only_holder_releases_and_skips_cooldown() {
+        let (ipam, _dir) = ipam(Duration::from_hours(1));
         ipam.acquire(ip(), "pod").await;
         assert!(!ipam.release(ip(), "stranger"));
         assert!(ipam.cooling().is_empty());
@@ -182,10 +182,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_rests_also_when_the_agent_ended_meanwhile() {
+    async fn cooldown_survives_restart() {
         let long = Duration::from_hours(1);
-        let folder = tempfile::tempdir().expect("a folder");
-        let open = |cooldown| Ipam::open(cooldown, folder.path()).expect("opened");
+        let dir = tempfile::tempdir().expect("a folder");
+        let open = |cooldown| Ipam::open(cooldown, dir.path()).expect("opened");
         let first = open(long);
         let other = IpAddr::from([10, 64, 3, 12]);
         first.try_acquire(ip(), "in use").expect("free");

@@ -10,12 +10,12 @@ use nix::sched::{CloneFlags, setns};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 
-use crate::net::flows::OwnNetwork;
+use crate::net::flows::DedicatedNetwork;
 
 /// The `local` table.
 const TABLE_LOCAL: u8 = 255;
 /// Index of `lo` in every network namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_IFINDEX: u32 = 1;
 
 /// Who adds routes, and where.
 #[derive(Debug, Clone)]
@@ -44,41 +44,41 @@ impl Routes {
     ///
     /// # Errors
     /// When the namespace cannot be entered or the kernel refuses.
-    pub async fn add(&self, ip: IpAddr, own: Option<OwnNetwork>) -> Result<bool, RouteError> {
-        self.change(ip, own, Change::Add).await
+    pub async fn add(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
+        self.change(ip, network, RouteChange::Add).await
     }
 
     /// Removes the route again, if it is still there.
     ///
     /// # Errors
     /// As [`Self::add`].
-    pub async fn remove(&self, ip: IpAddr, own: Option<OwnNetwork>) -> Result<bool, RouteError> {
-        self.change(ip, own, Change::Remove).await
+    pub async fn remove(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
+        self.change(ip, network, RouteChange::Remove).await
     }
 
-    async fn change(&self, ip: IpAddr, own: Option<OwnNetwork>, change: Change) -> Result<bool, RouteError> {
+    async fn change(&self, ip: IpAddr, network: Option<DedicatedNetwork>, change: RouteChange) -> Result<bool, RouteError> {
         let Self::External(shared) = self else { return Ok(false) };
-        let namespace = own.map(OwnNetwork::namespace).or_else(|| shared.clone());
-        let (done, result) = tokio::sync::oneshot::channel();
+        let namespace = network.map(DedicatedNetwork::namespace).or_else(|| shared.clone());
+        let (result_tx, result) = tokio::sync::oneshot::channel();
         // A thread of its own: entering a namespace holds for the thread, and must not hold for anything else.
         std::thread::spawn(move || {
-            let _ = done.send(in_namespace(namespace, ip, change));
+            let _ = result_tx.send(apply_in_namespace(namespace, ip, change));
         });
         result.await.unwrap_or_else(|_| Err(RouteError::Namespace(io::ErrorKind::BrokenPipe.into())))
     }
 }
 
 #[derive(Clone, Copy)]
-enum Change {
+enum RouteChange {
     Add,
     Remove,
 }
 
-fn in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: Change) -> Result<bool, RouteError> {
+fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: RouteChange) -> Result<bool, RouteError> {
     if let Some(path) = namespace {
         let file = match File::open(path) {
             // It has taken its routes along.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(change, Change::Remove) => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(change, RouteChange::Remove) => {
                 return Ok(false);
             }
             file => file.map_err(RouteError::Namespace)?,
@@ -89,19 +89,19 @@ fn in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: Change) -> Resul
     runtime.map_err(RouteError::Namespace)?.block_on(async {
         let (connection, netlink, _) = rtnetlink::new_connection().map_err(RouteError::Namespace)?;
         tokio::spawn(connection);
-        let (result, already) = match change {
-            Change::Add => (netlink.route().add(route(ip)).execute().await, nix::errno::Errno::EEXIST),
-            Change::Remove => (netlink.route().del(route(ip)).execute().await, nix::errno::Errno::ESRCH),
+        let (result, noop_errno) = match change {
+            RouteChange::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
+            RouteChange::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
         };
         match result {
             Ok(()) => Ok(true),
-            Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -(already as i32) => Ok(false),
+            Err(rtnetlink::Error::NetlinkError(message)) if message.raw_code() == -(noop_errno as i32) => Ok(false),
             Err(error) => Err(RouteError::Kernel(error)),
         }
     })
 }
 
-fn route(ip: IpAddr) -> RouteMessage {
+fn route_message(ip: IpAddr) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.table = TABLE_LOCAL;
     message.header.protocol = RouteProtocol::Static;
@@ -110,6 +110,6 @@ fn route(ip: IpAddr) -> RouteMessage {
     message.header.address_family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
     message.attributes.push(RouteAttribute::Destination(ip.into()));
-    message.attributes.push(RouteAttribute::Oif(LOOPBACK));
+    message.attributes.push(RouteAttribute::Oif(LOOPBACK_IFINDEX));
     message
 }

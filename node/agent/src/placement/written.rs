@@ -1,7 +1,7 @@
 //! A placement as the text of a placements file: what the agent writes down is read by the parser of what people write.
 
 use nova_model::{
-    Dependency, Endpoint, HealthCheck, HealthPlan, Launch, Port, PortTarget, PortTls, SocketChoice, Workload,
+    Dependency, Endpoint, HealthCheck, HealthPlan, Launch, Port, PortTarget, PortTls, SocketSelection, Workload,
 };
 use nova_proto::uds::Volume;
 use serde_json::{Value, json};
@@ -13,9 +13,9 @@ impl Placement {
     ///
     /// Everything is taken apart, so that what is added does not compile until somebody writes it here.
     #[must_use]
-    pub fn written(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket } = self;
-        let SocketChoice { asked, volumes, policy } = socket;
+        let SocketSelection { requested: asked, volumes, policy } = socket;
         let Endpoint {
             workload: Workload { id, tenant, labels, spiffe_id, ports },
             pod_uid,
@@ -36,7 +36,7 @@ impl Placement {
             "workload_id": id.as_str(), "tenant": tenant.as_str(), "labels": labels, "pod_uid": pod_uid.as_str(),
             "generation": generation, "workload_ip": ip.to_string(),
             "additional_ips": other_ip.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "ports": ports.iter().map(|own| port(own, health)).collect::<Vec<_>>(), "state": state,
+            "ports": ports.iter().map(|entry| port(entry, health)).collect::<Vec<_>>(), "state": state,
             "drain_timeout_ms": u64::try_from(drain_timeout.as_millis()).unwrap_or(u64::MAX),
             "dependencies": dependencies.iter().map(dependency).collect::<Vec<_>>(), "credentials": credentials,
             "limits": limits.written(), "isolation": if *dedicated { "dedicated" } else { "shared" },
@@ -49,14 +49,14 @@ impl Placement {
             row["boot_token"] = hex::encode(token.0).into();
         }
         if *guest != Launch::default() {
-            row["guest"] = launch(guest);
+            row["guest"] = launch_to_json(guest);
         }
         if let Some(request) = asked {
             row["uds_socket"] = request.as_str().into();
         }
         if !volumes.is_empty() {
             row["volumes"] =
-                volumes.iter().map(|Volume { name, is_carrier }| json!({"name": name, "csi": is_carrier})).collect();
+                volumes.iter().map(|Volume { name, is_csi: is_carrier }| json!({"name": name, "csi": is_carrier})).collect();
         }
         let mut table = json!({"trust_domain": spiffe_id.trust_domain(), "endpoints": [row]});
         if let Some((name, request)) = policy {
@@ -82,14 +82,14 @@ fn port(port: &Port, plan: &HealthPlan) -> Value {
     if let Some(certificate) = certificate {
         row["certificate"] = certificate.as_str().into();
     }
-    let mut asked = plan.written();
+    let mut health_json = plan.written();
     match health {
         HealthCheck::Connect => {}
-        HealthCheck::Http(path) => drop(asked.insert("http_path".to_owned(), path.as_str().into())),
-        HealthCheck::Grpc => drop(asked.insert("grpc".to_owned(), true.into())),
+        HealthCheck::Http(path) => drop(health_json.insert("http_path".to_owned(), path.as_str().into())),
+        HealthCheck::Grpc => drop(health_json.insert("grpc".to_owned(), true.into())),
     }
-    if !asked.is_empty() {
-        row["health"] = asked.into();
+    if !health_json.is_empty() {
+        row["health"] = health_json.into();
     }
     row
 }
@@ -99,7 +99,7 @@ fn dependency(dependency: &Dependency) -> Value {
     json!({"host": host.to_string(), "port": port, "guest_ip": guest_ip.map(|ip| ip.to_string())})
 }
 
-fn launch(guest: &Launch) -> Value {
+fn launch_to_json(guest: &Launch) -> Value {
     let Launch { image, command, memory_mib, env, is_container } = guest;
     let mut row = json!({"command": command, "memory_mib": memory_mib, "env": env});
     if *is_container {

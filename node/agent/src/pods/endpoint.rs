@@ -23,14 +23,14 @@ pub(super) fn endpoint(
     let file = socket.and_then(SocketStatus::file);
     let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
     // A container that is not called on its socket has a relay. Supervisors would take it for a guest that asks for the impossible.
-    let asked = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
+    let requested = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
     control::Endpoint {
         workload_id: endpoint.workload.id.to_string(),
         spiffe_id: endpoint.workload.spiffe_id.to_string(),
         pod_uid: endpoint.pod_uid.to_string(),
         generation,
         workload_ip: endpoint.ip.to_string(),
-        ports: endpoint.workload.ports.iter().map(|own| port(own, &endpoint.health)).collect(),
+        ports: endpoint.workload.ports.iter().map(|entry| port(entry, &endpoint.health)).collect(),
         isolation: if placement.dedicated { "dedicated" } else { "shared" }.to_owned(),
         state: state as i32,
         limits: (endpoint.limits != Limits::default()).then(|| limits(&endpoint.limits)),
@@ -40,7 +40,7 @@ pub(super) fn endpoint(
         image_digest: endpoint.image.as_ref().map(ToString::to_string).unwrap_or_default(),
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
-        delivery: asked.map(|socket| socket.asked.clone()).unwrap_or_default(),
+        delivery: requested.map(|socket| socket.asked.clone()).unwrap_or_default(),
         ..control::Endpoint::default()
     }
 }
@@ -90,14 +90,14 @@ fn trusted_proxy(proxy: &TrustedProxy) -> control::TrustedProxy {
 }
 
 fn health(check: &HealthCheck, plan: &HealthPlan) -> control::HealthCheck {
-    let written = plan.written();
-    let number = |key: &str| written.get(key).and_then(Value::as_u64).and_then(|value| u32::try_from(value).ok());
+    let plan_json = plan.written();
+    let read_u32 = |key: &str| plan_json.get(key).and_then(Value::as_u64).and_then(|value| u32::try_from(value).ok());
     control::HealthCheck {
         http_path: if let HealthCheck::Http(path) = check { path.clone() } else { String::new() },
         grpc: *check == HealthCheck::Grpc,
-        interval_ms: number("interval_ms").unwrap_or(0),
-        timeout_ms: number("timeout_ms").unwrap_or(0),
-        unhealthy_after: number("unhealthy_after").unwrap_or(0),
+        interval_ms: read_u32("interval_ms").unwrap_or(0),
+        timeout_ms: read_u32("timeout_ms").unwrap_or(0),
+        unhealthy_after: read_u32("unhealthy_after").unwrap_or(0),
     }
 }
 
@@ -119,12 +119,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_that_has_a_cid_is_told_by_that() {
+    fn converts_vsock_backend_to_cid() {
         assert_eq!(wire_backend(&Backend::Vsock { cid: 42 }), WireBackend::VsockCid(42));
     }
 
     #[test]
-    fn every_limit_that_a_file_can_set_reaches_the_supervisor() {
+    fn converts_every_limit() {
         let mut all = Limits::default();
         for key in Limits::KEYS {
             let is_set = [Value::from(2048), Value::from(true)].iter().any(|value| all.set(key, value).is_ok());

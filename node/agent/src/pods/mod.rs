@@ -16,37 +16,37 @@ use nova_proto::ids::WorkloadId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::children::Children;
-use crate::dedicated::Instance;
-use crate::delivery::Delivery;
+use crate::children::ChildRegistry;
+use crate::dedicated::DedicatedInstance;
+use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{Guests, PodFolders};
+use crate::guest::{GuestRuntime, PodDirs};
 use crate::history::History;
-use crate::net::flows::Flows;
+use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
 use crate::supervisors::Supervisors;
-use crate::syscalls::Syscalls;
-use crate::table::Table;
-use actor::Actor;
+use crate::syscalls::SyscallIntegration;
+use crate::table::EndpointTable;
+use actor::PodActor;
 pub use status::{Phase, PodStatus};
-use take_over::Adopted;
-pub(crate) use take_over::addresses;
-pub(crate) use wanted::Wanted;
-use wanted::{Entry, Goal};
+use take_over::AdoptedGuest;
+pub(crate) use take_over::adoptable_addresses;
+pub(crate) use wanted::DesiredState;
+use wanted::{SandboxAssignment, Goal};
 
 /// Everything that the pods share.
 #[derive(Debug)]
 pub struct Node {
     /// What supervisors are told.
-    pub table: Arc<Table>,
+    pub table: Arc<EndpointTable>,
     /// How guests are started.
-    pub guests: Guests,
+    pub guests: GuestRuntime,
     /// Who adds routes.
     pub routes: Routes,
     /// The switch, if workloads are behind one.
-    pub flows: Option<Arc<Flows>>,
+    pub flows: Option<Arc<FlowManager>>,
     /// Addresses.
     pub ipam: Ipam,
     /// What happened.
@@ -54,9 +54,9 @@ pub struct Node {
     /// Ports of the guest channel.
     pub ports: LinkPorts,
     /// Who decides the apps' syscalls, if anybody does.
-    pub syscalls: Option<Syscalls>,
+    pub syscalls: Option<SyscallIntegration>,
     /// Which sockets of containers supervisors are told.
-    pub delivery: Delivery,
+    pub delivery: SocketDelivery,
     /// `<guest root>`.
     pub guest_root: PathBuf,
     /// `<run dir>`.
@@ -64,13 +64,13 @@ pub struct Node {
     /// Group of the pods' shared folders.
     pub gid: Option<u32>,
     /// Supervisors of one workload each that somebody else starts.
-    pub dedicated: Vec<Instance>,
+    pub dedicated: Vec<DedicatedInstance>,
     /// Supervisors that we start.
     pub supervisors: Supervisors,
     /// What outlives us, and whom VMMs run as.
-    pub children: Children,
+    pub children: ChildRegistry,
     /// Guests that go on after an agent before us, until their pods are placed.
-    pub(crate) adopted: Mutex<BTreeMap<String, Adopted>>,
+    pub(crate) adopted: Mutex<BTreeMap<String, AdoptedGuest>>,
     /// Added to a pod's drain time before the agent stops waiting.
     pub drain_margin: Duration,
     /// Highest generation of each pod so far.
@@ -78,61 +78,61 @@ pub struct Node {
 }
 
 impl Node {
-    fn folders(&self, placement: &Placement) -> PodFolders {
+    fn dirs(&self, placement: &Placement) -> PodDirs {
         let pod_uid = placement.pod_uid();
         // Whoever can open a guest's socket can speak to its relay: of a dedicated pod that is its own supervisor alone.
-        let gid = match placement.own_supervisor() {
-            Some(workload) => match self.dedicated.iter().find(|own| own.workload == *workload) {
-                Some(own) => Some(own.gid),
-                None => self.supervisors.of(workload).map(|(own, _)| own.gid),
+        let gid = match placement.dedicated_workload() {
+            Some(workload) => match self.dedicated.iter().find(|instance| instance.workload == *workload) {
+                Some(instance) => Some(instance.gid),
+                None => self.supervisors.dedicated_for(workload).map(|(supervisor, _)| supervisor.gid),
             },
             None => self.gid,
         };
-        PodFolders { shared: self.guest_root.join(pod_uid), own: self.run_dir.join("pods").join(pod_uid), gid }
+        PodDirs { shared: self.guest_root.join(pod_uid), private: self.run_dir.join("pods").join(pod_uid), gid }
     }
 
     /// The supervisor of its own that the pod gets from us.
-    fn own_supervisor<'a>(&self, placement: &'a Placement) -> Option<&'a WorkloadId> {
-        placement.own_supervisor().filter(|workload| self.dedicated.iter().all(|own| own.workload != **workload))
+    fn managed_workload<'a>(&self, placement: &'a Placement) -> Option<&'a WorkloadId> {
+        placement.dedicated_workload().filter(|workload| self.dedicated.iter().all(|instance| instance.workload != **workload))
     }
 
     /// Sees to it that the pod's supervisor runs, if we start it.
-    async fn settle_supervisor(&self, placement: &Placement) -> Result<(), String> {
-        self.supervisors.settle(placement.pod_uid(), self.own_supervisor(placement)).await
+    async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), String> {
+        self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement)).await
     }
 
     /// The ports between the pod's guest and its supervisor.
     fn link_ports(&self, placement: &Placement) -> LinkPorts {
-        match self.own_supervisor(placement).and_then(|workload| self.supervisors.of(workload)) {
-            Some((_, own)) => LinkPorts { host: vec![own.host], guest: own.guest, syscalls: self.ports.syscalls },
+        match self.managed_workload(placement).and_then(|workload| self.supervisors.dedicated_for(workload)) {
+            Some((_, ports)) => LinkPorts { host: vec![ports.host], guest: ports.guest, syscalls: self.ports.syscalls },
             None => self.ports.clone(),
         }
     }
 
     /// Whether a dedicated workload gets a supervisor here, from us or from somebody else.
     pub(crate) fn has_supervisor_for(&self, workload: &WorkloadId) -> bool {
-        self.supervisors.are_started_for_workloads() || self.dedicated.iter().any(|own| own.workload == *workload)
+        self.supervisors.manages_dedicated() || self.dedicated.iter().any(|instance| instance.workload == *workload)
     }
 
     /// Where supervisors find the guest of a pod, and what they know it by.
     fn backend(&self, placement: &Placement) -> Backend {
         let pod_uid = placement.pod_uid();
-        match self.children.cids.of(pod_uid) {
+        match self.children.cids.get(pod_uid) {
             Some(cid) => Backend::Vsock { cid },
             None => Backend::Hybrid {
                 file: placement.socket_file.clone(),
-                vmm_uid: Some(self.children.users.seen(pod_uid)),
+                vmm_uid: Some(self.children.users.peer_uid(pod_uid)),
                 half_close: placement.half_close,
             },
         }
     }
 
-    fn adopted(&self) -> MutexGuard<'_, BTreeMap<String, Adopted>> {
+    fn adopted(&self) -> MutexGuard<'_, BTreeMap<String, AdoptedGuest>> {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The pod had this generation under an agent before us.
-    fn continue_generations(&self, pod_uid: &str, last: u64) {
+    fn restore_generation(&self, pod_uid: &str, last: u64) {
         self.generations.lock().unwrap_or_else(PoisonError::into_inner).insert(pod_uid.to_owned(), last);
     }
 
@@ -142,9 +142,9 @@ impl Node {
     }
 
     /// A generation above all former ones of the pod, and at least `least`.
-    fn next_generation(&self, pod_uid: &str, least: u64) -> u64 {
+    fn next_generation(&self, pod_uid: &str, min: u64) -> u64 {
         let mut generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = generations.get(pod_uid).map_or(least, |last| least.max(last + 1));
+        let next = generations.get(pod_uid).map_or(min, |last| min.max(last + 1));
         generations.insert(pod_uid.to_owned(), next);
         next
     }
@@ -154,12 +154,12 @@ impl Node {
 #[derive(Debug)]
 pub struct Pods {
     node: Arc<Node>,
-    handles: BTreeMap<String, Handle>,
+    handles: BTreeMap<String, PodHandle>,
 }
 
 #[derive(Debug)]
-struct Handle {
-    wanted: watch::Sender<Wanted>,
+struct PodHandle {
+    desired: watch::Sender<DesiredState>,
     status: watch::Receiver<PodStatus>,
     task: JoinHandle<()>,
 }
@@ -167,7 +167,7 @@ struct Handle {
 /// An operator names a pod that is not placed here.
 #[derive(Debug, thiserror::Error)]
 #[error("no pod {0} on this node; `nova-agent status` lists them")]
-pub struct UnknownPod(String);
+pub struct UnknownPodError(String);
 
 impl Pods {
     /// No pods yet.
@@ -177,32 +177,32 @@ impl Pods {
     }
 
     /// Goes on with the pods that an agent before us has left, until they are placed anew.
-    pub(crate) fn resume(&mut self, left: Vec<Wanted>) {
-        left.into_iter().for_each(|wanted| self.start(wanted));
+    pub(crate) fn resume(&mut self, persisted: Vec<DesiredState>) {
+        persisted.into_iter().for_each(|desired| self.start(desired));
     }
 
     /// Makes `placements` the pods of this node: new ones start, missing ones drain and go, changed ones change.
-    pub fn place(&mut self, placements: Vec<Placement>) {
+    pub fn reconcile(&mut self, placements: Vec<Placement>) {
         self.handles.retain(|_, handle| !handle.task.is_finished());
         let placed: BTreeSet<&str> = placements.iter().map(Placement::pod_uid).collect();
         for (uid, handle) in &self.handles {
             if !placed.contains(uid.as_str()) {
-                self.order(handle, |wanted| wanted.goal = Goal::Gone);
+                self.set_desired(handle, |desired| desired.goal = Goal::Removed);
             }
         }
         for placement in placements {
             match self.handles.get(placement.pod_uid()) {
-                Some(handle) => self.order(handle, |wanted| {
+                Some(handle) => self.set_desired(handle, |desired| {
                     // What the operator stopped stays stopped until its placement changes.
-                    if wanted.placement != placement || wanted.goal == Goal::Gone {
-                        wanted.goal = Goal::AsPlaced;
+                    if desired.placement != placement || desired.goal == Goal::Removed {
+                        desired.goal = Goal::AsPlaced;
                     }
-                    wanted.placement = placement;
+                    desired.placement = placement;
                 }),
                 None => {
-                    let wanted = Wanted::new(placement);
-                    self.node.remember(&wanted);
-                    self.start(wanted);
+                    let desired = DesiredState::new(placement);
+                    self.node.persist_desired(&desired);
+                    self.start(desired);
                 }
             }
         }
@@ -210,19 +210,19 @@ impl Pods {
 
     /// What is placed here now.
     pub(crate) fn placements(&self) -> Vec<Placement> {
-        let wanted = self.handles.values().map(|handle| handle.wanted.borrow());
-        wanted.filter(|wanted| wanted.goal != Goal::Gone).map(|wanted| wanted.placement.clone()).collect()
+        let desired = self.handles.values().map(|handle| handle.desired.borrow());
+        desired.filter(|desired| desired.goal != Goal::Removed).map(|desired| desired.placement.clone()).collect()
     }
 
-    fn start(&mut self, wanted: Wanted) {
-        let pod_uid = wanted.placement.pod_uid().to_owned();
-        self.handles.insert(pod_uid, Handle::start(&self.node, wanted));
+    fn start(&mut self, desired: DesiredState) {
+        let pod_uid = desired.placement.pod_uid().to_owned();
+        self.handles.insert(pod_uid, PodHandle::start(&self.node, desired));
     }
 
     /// Gives an order that holds for the next agent too.
-    fn order(&self, handle: &Handle, change: impl FnOnce(&mut Wanted)) {
-        if handle.want(change) {
-            self.node.remember(&handle.wanted.borrow());
+    fn set_desired(&self, handle: &PodHandle, change: impl FnOnce(&mut DesiredState)) {
+        if handle.update(change) {
+            self.node.persist_desired(&handle.desired.borrow());
         }
     }
 
@@ -230,9 +230,9 @@ impl Pods {
     ///
     /// # Errors
     /// When there is no such pod.
-    pub fn drain(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPod> {
+    pub fn drain(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
-        self.order(handle, |wanted| wanted.goal = Goal::Stopped);
+        self.set_desired(handle, |desired| desired.goal = Goal::Stopped);
         Ok(handle.status.clone())
     }
 
@@ -240,11 +240,11 @@ impl Pods {
     ///
     /// # Errors
     /// When there is no such pod.
-    pub fn restart(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPod> {
+    pub fn restart(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
-        self.order(handle, |wanted| {
-            wanted.goal = Goal::AsPlaced;
-            wanted.restarts += 1;
+        self.set_desired(handle, |desired| {
+            desired.goal = Goal::AsPlaced;
+            desired.restarts += 1;
         });
         Ok(handle.status.clone())
     }
@@ -253,22 +253,22 @@ impl Pods {
     ///
     /// # Errors
     /// When there is no such pod.
-    pub fn enter(&self, pod_uid: &str, sandbox: String) -> Result<watch::Receiver<PodStatus>, UnknownPod> {
+    pub fn enter_sandbox(&self, pod_uid: &str, sandbox: String) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
-        self.order(handle, |wanted| {
-            wanted.goal = Goal::AsPlaced;
-            wanted.restarts += 1;
-            wanted.sandbox = Some(Entry { sandbox, number: wanted.restarts });
+        self.set_desired(handle, |desired| {
+            desired.goal = Goal::AsPlaced;
+            desired.restarts += 1;
+            desired.sandbox = Some(SandboxAssignment { sandbox, sequence: desired.restarts });
         });
         Ok(handle.status.clone())
     }
 
     /// Ends all pods: drained when `gently`, else at once. Returns their tasks. They are still placed for the next agent.
-    pub fn end(&mut self, gently: bool) -> Vec<JoinHandle<()>> {
+    pub fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
         for handle in self.handles.values() {
-            handle.want(|wanted| wanted.goal = if gently { Goal::Gone } else { Goal::Killed });
+            handle.update(|desired| desired.goal = if graceful { Goal::Removed } else { Goal::Killed });
         }
-        if gently {
+        if graceful {
             return Vec::new();
         }
         std::mem::take(&mut self.handles).into_values().map(|handle| handle.task).collect()
@@ -287,19 +287,19 @@ impl Pods {
         live.map(|handle| handle.status.borrow().clone()).collect()
     }
 
-    fn handle(&self, pod_uid: &str) -> Result<&Handle, UnknownPod> {
+    fn handle(&self, pod_uid: &str) -> Result<&PodHandle, UnknownPodError> {
         let handle = self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished());
-        handle.ok_or_else(|| UnknownPod(pod_uid.to_owned()))
+        handle.ok_or_else(|| UnknownPodError(pod_uid.to_owned()))
     }
 }
 
-impl Handle {
-    fn start(node: &Arc<Node>, wanted: Wanted) -> Self {
-        let placement = &wanted.placement;
-        let folders = node.folders(placement);
+impl PodHandle {
+    fn start(node: &Arc<Node>, desired: DesiredState) -> Self {
+        let placement = &desired.placement;
+        let dirs = node.dirs(placement);
         // What was drained has run; what starts has not yet.
-        let is_drained = wanted.goal == Goal::Stopped;
-        let (status, seen) = watch::channel(PodStatus {
+        let is_drained = desired.goal == Goal::Stopped;
+        let (status, status_rx) = watch::channel(PodStatus {
             pod_uid: placement.pod_uid().to_owned(),
             workload: placement.endpoint.workload.id.to_string(),
             tenant: placement.endpoint.workload.tenant.to_string(),
@@ -308,22 +308,22 @@ impl Handle {
             phase: Phase::Stopped,
             reason: String::new(),
             failure: None,
-            socket: node.delivery.decide(placement),
+            socket: node.delivery.resolve(placement),
             pids: Vec::new(),
-            shared_folder: folders.shared.clone(),
-            own_folder: folders.own.clone(),
+            shared_folder: dirs.shared.clone(),
+            own_folder: dirs.private.clone(),
         });
-        let (wanted, orders) = watch::channel(wanted);
-        let task = tokio::spawn(Actor::new(Arc::clone(node), orders, status, folders).run());
-        Self { wanted, status: seen, task }
+        let (desired, desired_rx) = watch::channel(desired);
+        let task = tokio::spawn(PodActor::new(Arc::clone(node), desired_rx, status, dirs).run());
+        Self { desired, status: status_rx, task }
     }
 
     /// Changes what is wanted, and says whether that is new.
-    fn want(&self, change: impl FnOnce(&mut Wanted)) -> bool {
-        self.wanted.send_if_modified(|wanted| {
-            let before = wanted.clone();
-            change(wanted);
-            *wanted != before
+    fn update(&self, change: impl FnOnce(&mut DesiredState)) -> bool {
+        self.desired.send_if_modified(|desired| {
+            let before = desired.clone();
+            change(desired);
+            *desired != before
         })
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::delivery::SocketStatus;
-use crate::failure::Failure;
+use crate::failure::FailureReason;
 
 /// Where a pod is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct PodStatus {
     pub reason: String,
     /// What it failed of, when it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failure: Option<Failure>,
+    pub failure: Option<FailureReason>,
     /// What became of the socket on the node that it was to serve on, if anybody asked for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<SocketStatus>,

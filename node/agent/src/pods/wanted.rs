@@ -3,26 +3,26 @@
 use nova_model::State;
 
 use super::Node;
-use crate::children::Placed;
+use crate::children::DesiredPlacement;
 use crate::load;
 use crate::placement::Placement;
 
 /// What should become of a pod.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredState {
     pub(super) placement: Placement,
     pub(super) goal: Goal,
     pub(super) restarts: u64,
     /// What the container runtime has started for it, where guests are somebody else's.
-    pub(super) sandbox: Option<Entry>,
+    pub(super) sandbox: Option<SandboxAssignment>,
 }
 
 /// A sandbox that a pod was told to enter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct SandboxAssignment {
     pub(super) sandbox: String,
     /// Each order to enter one has another number, and is good for one boot.
-    pub(super) number: u64,
+    pub(super) sequence: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,12 +32,12 @@ pub(super) enum Goal {
     /// Drained by the operator.
     Stopped,
     /// Drained and forgotten.
-    Gone,
+    Removed,
     /// Stopped and forgotten at once: the agent ends.
     Killed,
 }
 
-impl Wanted {
+impl DesiredState {
     pub(super) fn new(placement: Placement) -> Self {
         Self { placement, goal: Goal::AsPlaced, restarts: 0, sandbox: None }
     }
@@ -47,27 +47,27 @@ impl Wanted {
     }
 
     /// What an agent before us has written down; none: the pod was to go, or nobody can read it.
-    pub(super) fn read_back(pod_uid: &str, placed: Option<&Placed>) -> Option<Self> {
-        let Placed { placement, is_drained } = placed?;
-        match load::read_back(placement) {
+    pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
+        let DesiredPlacement { placement, is_drained } = placed?;
+        match load::from_stored(placement) {
             Ok(placement) if *is_drained => Some(Self { goal: Goal::Stopped, ..Self::new(placement) }),
             Ok(placement) => Some(Self::new(placement)),
-            Err(why) => {
-                tracing::warn!(pod = pod_uid, why, "is not known any more until somebody places it again");
+            Err(error) => {
+                tracing::warn!(pod = pod_uid, error, "is not known any more until somebody places it again");
                 None
             }
         }
     }
 
-    fn written(&self) -> Option<Placed> {
-        let placed = || Placed { placement: self.placement.written(), is_drained: self.goal == Goal::Stopped };
+    fn to_record(&self) -> Option<DesiredPlacement> {
+        let placed = || DesiredPlacement { placement: self.placement.to_json(), is_drained: self.goal == Goal::Stopped };
         matches!(self.goal, Goal::AsPlaced | Goal::Stopped).then(placed)
     }
 }
 
 impl Node {
     /// Writes down what somebody wants of a pod, which holds for the next agent too.
-    pub(super) fn remember(&self, wanted: &Wanted) {
-        self.children.pods.change(wanted.placement.pod_uid(), |pod| pod.placed = wanted.written());
+    pub(super) fn persist_desired(&self, desired: &DesiredState) {
+        self.children.pods.update(desired.placement.pod_uid(), |pod| pod.placed = desired.to_record());
     }
 }

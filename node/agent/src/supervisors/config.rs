@@ -8,20 +8,20 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::Ports;
-use crate::dedicated::Instance;
+use super::SupervisorPorts;
+use crate::dedicated::DedicatedInstance;
 
 /// What stands for the workload in the template, for example in the name of its bundle.
-const WORKLOAD: &str = "{workload}";
+const WORKLOAD_PLACEHOLDER: &str = "{workload}";
 
 /// What is the instance's own.
-pub(super) struct Facts<'a> {
-    pub(super) instance: &'a Instance,
-    pub(super) ports: Ports,
+pub(super) struct InstanceParams<'a> {
+    pub(super) instance: &'a DedicatedInstance,
+    pub(super) ports: SupervisorPorts,
     /// Its management address, if it has a network of its own.
     pub(super) address: Option<Ipv4Addr>,
     /// Folder that it alone may enter.
-    pub(super) own: &'a Path,
+    pub(super) private_dir: &'a Path,
     pub(super) guest_root: &'a Path,
     /// User and group to become.
     pub(super) runs_as: Option<(u32, u32)>,
@@ -30,65 +30,65 @@ pub(super) struct Facts<'a> {
 }
 
 /// The text of its `supervisor.toml`.
-pub(super) fn of_instance(template: &str, facts: &Facts<'_>) -> Result<String, String> {
-    let workload = facts.instance.workload.as_str();
-    let filled_in = template.replace(WORKLOAD, workload);
-    let mut table = filled_in.parse::<Table>().map_err(|error| error.to_string())?;
-    let agent = nix::unistd::geteuid().as_raw();
-    let socket = || text(&facts.instance.socket);
-    let own = |name: &str| text(&facts.own.join(name));
+pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, String> {
+    let workload = params.instance.workload.as_str();
+    let expanded = template.replace(WORKLOAD_PLACEHOLDER, workload);
+    let mut table = expanded.parse::<Table>().map_err(|error| error.to_string())?;
+    let agent_uid = nix::unistd::geteuid().as_raw();
+    let socket = || path_value(&params.instance.socket);
+    let private_path = |name: &str| path_value(&params.private_dir.join(name));
 
     let mut node: Vec<(&str, Value)> = vec![
         ("dedicated", workload.into()),
         ("instance", workload.into()),
         ("slot", 0.into()),
-        ("run_dir", own("run")),
+        ("run_dir", private_path("run")),
     ];
-    if let Some((uid, gid)) = facts.runs_as {
+    if let Some((uid, gid)) = params.runs_as {
         node.extend([("uid", uid.into()), ("gid", gid.into())]);
     }
     set(&mut table, "node", node)?;
     table.remove("endpoints");
-    set(&mut table, "endpoints", vec![("control", socket()), ("novalet_uid", agent.into())])?;
-    set(&mut table, "policy", vec![("store", own("store"))])?;
+    set(&mut table, "endpoints", vec![("control", socket()), ("novalet_uid", agent_uid.into())])?;
+    set(&mut table, "policy", vec![("store", private_path("store"))])?;
     let is_spire = table.get("identity").and_then(|identity| identity.get("source")?.as_str()) == Some("spire");
     if is_spire {
         // No delegate of SPIRE's agent: that would be given everybody's keys.
-        set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent.into())])?;
+        set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent_uid.into())])?;
     }
-    if facts.has_credentials {
+    if params.has_credentials {
         table.remove("credentials");
-        let vault = format!("unix://{}", facts.instance.socket.display());
-        set(&mut table, "credentials", vec![("vault", vault.into()), ("vault_uid", agent.into())])?;
+        let vault = format!("unix://{}", params.instance.socket.display());
+        set(&mut table, "credentials", vec![("vault", vault.into()), ("vault_uid", agent_uid.into())])?;
     }
-    let Ports { host, guest } = facts.ports;
-    let guests = vec![("root", text(facts.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
+    let SupervisorPorts { host, guest } = params.ports;
+    let guests = vec![("root", path_value(params.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
     set(&mut table, "guests", guests)?;
     let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
-    if has_managed_routes && facts.address.is_none() {
+    if has_managed_routes && params.address.is_none() {
         // Instances with different run directories would take each other's routes for leftovers.
         return Err(
             "managed routes need a network of the instance's own: write [routes] mode = \"external\"".to_owned()
         );
     }
-    if let Some(address) = facts.address {
+    if let Some(address) = params.address {
         // The template may have that of the shared one.
         set(&mut table, "resolver", vec![("bind", address.to_string().into())])?;
     }
-    set(&mut table, "audit", vec![("file", own("audit.jsonl"))])?;
-    set(&mut table, "admin", vec![("socket", own("admin.sock"))])?;
+    set(&mut table, "audit", vec![("file", private_path("audit.jsonl"))])?;
+    set(&mut table, "admin", vec![("socket", private_path("admin.sock"))])?;
     toml::to_string(&table).map_err(|error| error.to_string())
 }
 
 /// Sets keys of a section, which may be missing.
 fn set(table: &mut Table, section: &str, values: Vec<(&str, Value)>) -> Result<(), String> {
-    let section_of = table.entry(section).or_insert_with(|| Table::new().into());
-    let keys = section_of.as_table_mut().ok_or_else(|| format!("{section} must be a section: write [{section}]"))?;
+    let entry = table.entry(section).or_insert_with(|| Table::new().into());
+    let keys = entry.as_table_mut().ok_or_else(|| format!("{section} must be a section: write [{section}]"))?;
     keys.extend(values.into_iter().map(|(key, value)| (key.to_owned(), value)));
     Ok(())
 }
 
-fn text(path: &Path) -> Value {
+fn path_value(path: &Path) -> Value {
     path.display().to_string().into()
 }
 
@@ -117,24 +117,24 @@ servers = [\"10.64.99.53\"]
 bind = \"10.64.99.2\"
 ";
 
-    fn made(template: &str) -> Result<Table, String> {
+    fn render_table(template: &str) -> Result<Table, String> {
         let workload = "service-a".parse().expect("an id");
-        let instance = Instance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
-        let facts = Facts {
+        let instance = DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
+        let params = InstanceParams {
             instance: &instance,
-            ports: Ports { host: 15_100, guest: 15_101 },
+            ports: SupervisorPorts { host: 15_100, guest: 15_101 },
             address: Some(Ipv4Addr::new(10, 64, 99, 130)),
-            own: Path::new("/run/own/service-a/own"),
+            private_dir: Path::new("/run/own/service-a/own"),
             guest_root: Path::new("/run/guests"),
             runs_as: Some((1002, 1002)),
             has_credentials: true,
         };
-        of_instance(template, &facts).map(|text| text.parse::<Table>().expect("TOML"))
+        render(template, &params).map(|text| text.parse::<Table>().expect("TOML"))
     }
 
     #[test]
-    fn an_instance_has_what_the_template_says_and_nothing_that_another_one_has() {
-        let table = made(TEMPLATE).expect("a configuration");
+    fn overrides_per_instance_settings() {
+        let table = render_table(TEMPLATE).expect("a configuration");
         let expected: Table = "
 node = {id = \"node-1\", dedicated = \"service-a\", instance = \"service-a\", slot = 0, run_dir = \"/run/own/service-a/own/run\", uid = 1002, gid = 1002}
 endpoints = {control = \"/run/own/service-a/agent.sock\", novalet_uid = AGENT}
@@ -154,8 +154,8 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
     }
 
     #[test]
-    fn a_template_that_is_none_is_told_as_such() {
-        assert!(made("[node").is_err());
-        assert!(made("node = 1").expect_err("no section").contains("[node]"));
+    fn rejects_invalid_template() {
+        assert!(render_table("[node").is_err());
+        assert!(render_table("node = 1").expect_err("no section").contains("[node]"));
     }
 }

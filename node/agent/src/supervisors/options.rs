@@ -12,7 +12,7 @@ use toml::Table;
 use crate::children::IdRange;
 
 /// First port of dedicated supervisors: far from those that the shared ones and the syscall supervisor have by default.
-const DEDICATED_PORT: u32 = 15_100;
+const DEFAULT_DEDICATED_PORT: u32 = 15_100;
 
 /// Options for supervisors.
 #[derive(Debug, Clone, Args)]
@@ -35,10 +35,10 @@ pub struct SupervisorOptions {
     #[arg(long, value_name = "FIRST-LAST", requires = "dedicated_config")]
     pub dedicated_users: Option<IdRange>,
     /// First of the ports between these supervisors and their guests; each has two.
-    #[arg(long, default_value_t = DEDICATED_PORT, value_parser = clap::value_parser!(u32).range(i64::from(MIN_GUEST_PORT)..))]
+    #[arg(long, default_value_t = DEFAULT_DEDICATED_PORT, value_parser = clap::value_parser!(u32).range(i64::from(MIN_GUEST_PORT)..))]
     pub dedicated_port: u32,
     /// Trust domain of placements that name none; that of the first configuration above without it.
-    #[arg(long, value_name = "DOMAIN", value_parser = trust_domain)]
+    #[arg(long, value_name = "DOMAIN", value_parser = parse_trust_domain)]
     pub trust_domain: Option<String>,
 }
 
@@ -57,11 +57,11 @@ impl SupervisorOptions {
 
     /// Takes the trust domain from the configuration of the supervisors, if we are not told any. Once: whoever edits that file meanwhile
     /// must not give all pods other identities.
-    pub fn find_trust_domain(&mut self) {
+    pub fn resolve_trust_domain(&mut self) {
         let configured = || {
             let file = self.supervisor.first().or(self.dedicated_config.as_ref())?;
             let table = fs::read_to_string(file).ok()?.parse::<Table>().ok()?;
-            trust_domain(table.get("identity")?.get("trust_domain")?.as_str()?).ok()
+            parse_trust_domain(table.get("identity")?.get("trust_domain")?.as_str()?).ok()
         };
         self.trust_domain = self.trust_domain.clone().or_else(configured);
     }
@@ -71,9 +71,9 @@ impl SupervisorOptions {
     /// # Errors
     /// When one is to be started, and there is none.
     pub fn program(&self) -> anyhow::Result<PathBuf> {
-        let beside_us =
+        let default_path =
             std::env::current_exe().context("cannot find our own program")?.with_file_name("nova-supervisor");
-        let program = self.supervisor_program.clone().unwrap_or(beside_us);
+        let program = self.supervisor_program.clone().unwrap_or(default_path);
         let is_needed = !self.supervisor.is_empty() || self.dedicated_config.is_some();
         if is_needed && !program.exists() {
             bail!("{} is missing: name the supervisor's program with --supervisor-program", program.display());
@@ -82,7 +82,7 @@ impl SupervisorOptions {
     }
 }
 
-fn trust_domain(text: &str) -> Result<String, String> {
+fn parse_trust_domain(text: &str) -> Result<String, String> {
     let id = SpiffeId::new(format!("spiffe://{text}/x")).ok().filter(|id| id.trust_domain() == text);
     id.map(|_| text.to_owned()).ok_or_else(|| "write a name like prod.example".to_owned())
 }
@@ -94,28 +94,28 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         options: SupervisorOptions,
     }
 
     #[test]
-    fn placements_that_name_no_trust_domain_are_in_that_of_the_supervisors() {
+    fn defaults_to_supervisor_trust_domain() {
         let dir = tempfile::tempdir().expect("a folder");
         let config = dir.path().join("supervisor.toml");
         fs::write(&config, "[identity]\nsource = \"files\"\ntrust_domain = \"prod.example\"\n").expect("written");
-        let found = |more: &[&str]| {
-            let mut options = Line::try_parse_from([&["nova-agent"][..], more].concat()).expect("options").options;
-            options.find_trust_domain();
+        let resolve = |args: &[&str]| {
+            let mut options = TestCli::try_parse_from([&["nova-agent"][..], args].concat()).expect("options").options;
+            options.resolve_trust_domain();
             options.trust_domain
         };
         let config = config.to_str().expect("UTF-8");
-        assert_eq!(found(&["--supervisor", config]).as_deref(), Some("prod.example"));
+        assert_eq!(resolve(&["--supervisor", config]).as_deref(), Some("prod.example"));
         assert_eq!(
-            found(&["--supervisor", config, "--trust-domain", "other.example"]).as_deref(),
+            resolve(&["--supervisor", config, "--trust-domain", "other.example"]).as_deref(),
             Some("other.example")
         );
-        assert_eq!(found(&["--supervisor", "/none"]), None);
-        assert!(Line::try_parse_from(["nova-agent", "--trust-domain", "a/b"]).is_err());
+        assert_eq!(resolve(&["--supervisor", "/none"]), None);
+        assert!(TestCli::try_parse_from(["nova-agent", "--trust-domain", "a/b"]).is_err());
     }
 }

@@ -10,20 +10,20 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::SupervisorRecord;
-use crate::children::{Marks, Owned, Process, Records};
-use crate::launch::{Launch, leave_nobody};
-use crate::net::flows::{Flows, OwnNetwork};
+use crate::children::{ProcessMarkers, ManagedProcess, ProcessRecord, RecordStore};
+use crate::launch::{Launch, vacate_uid};
+use crate::net::flows::{FlowManager, DedicatedNetwork};
 
 /// Pause before a supervisor that ended is started again. Its twin serves meanwhile, where there is one.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
 /// A supervisor that cannot start needs a person; until then it is tried twice a minute.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// Time for the connections of a supervisor that an agent before us has started.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// How supervisors are started.
 #[derive(Debug)]
-pub struct Start {
+pub struct SupervisorLauncher {
     /// Our own program: the launcher.
     pub self_exe: PathBuf,
     /// `nova-supervisor`
@@ -33,15 +33,15 @@ pub struct Start {
     /// Folder of ours, for what they say.
     pub run_dir: PathBuf,
     /// What the next agent must know.
-    pub records: Records<SupervisorRecord>,
+    pub records: RecordStore<SupervisorRecord>,
 }
 
-impl Start {
+impl SupervisorLauncher {
     /// Ends what a supervisor that has ended left behind under the user that it had to itself: processes with its keys, on its addresses.
-    pub(super) async fn leave_nobody(&self, name: &str, user: Option<u32>) {
+    pub(super) async fn kill_leftovers(&self, name: &str, user: Option<u32>) {
         let Some(user) = user else { return };
-        if let Err(why) = leave_nobody(&self.self_exe, user).await {
-            tracing::warn!(supervisor = name, "{why}");
+        if let Err(error) = vacate_uid(&self.self_exe, user).await {
+            tracing::warn!(supervisor = name, "{error}");
         }
     }
 }
@@ -65,30 +65,30 @@ pub struct SupervisorStatus {
 
 /// A supervisor that runs as long as this has not been stopped.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct ManagedSupervisor {
     stop: watch::Sender<bool>,
     status: watch::Receiver<SupervisorStatus>,
     task: JoinHandle<()>,
-    network: Option<(Arc<Flows>, OwnNetwork)>,
+    network: Option<(Arc<FlowManager>, DedicatedNetwork)>,
 }
 
-impl Running {
+impl ManagedSupervisor {
     /// Takes over the process of `left`, if it runs with this configuration in this network of its own, or starts one. A `user` is one that
     /// it has to itself.
     pub(super) fn new(
-        start: &Arc<Start>,
+        launcher: &Arc<SupervisorLauncher>,
         name: String,
         dedicated: String,
         config: PathBuf,
-        network: Option<(Arc<Flows>, OwnNetwork)>,
+        network: Option<(Arc<FlowManager>, DedicatedNetwork)>,
         user: Option<u32>,
-        left: Option<SupervisorRecord>,
+        orphan: Option<SupervisorRecord>,
     ) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let (status, seen) = watch::channel(SupervisorStatus { name, dedicated, ..SupervisorStatus::default() });
-        let own = network.as_ref().map(|(_, own)| *own);
-        let keeper = Keeper { start: Arc::clone(start), config, own, user, status };
-        Self { stop, status: seen, task: tokio::spawn(keeper.run(left, stopped)), network }
+        let (status, status_rx) = watch::channel(SupervisorStatus { name, dedicated, ..SupervisorStatus::default() });
+        let dedicated_network = network.as_ref().map(|(_, dedicated_network)| *dedicated_network);
+        let monitor = SupervisorMonitor { launcher: Arc::clone(launcher), config, dedicated_network, user, status };
+        Self { stop, status: status_rx, task: tokio::spawn(monitor.run(orphan, stopped)), network }
     }
 
     pub(super) fn status(&self) -> SupervisorStatus {
@@ -99,42 +99,42 @@ impl Running {
     pub(super) async fn stop(self) {
         self.stop.send_replace(true);
         let _ = self.task.await;
-        if let Some((flows, own)) = self.network {
-            close(&flows, own).await;
+        if let Some((flows, dedicated_network)) = self.network {
+            remove_network(&flows, dedicated_network).await;
         }
     }
 }
 
-struct Keeper {
-    start: Arc<Start>,
+struct SupervisorMonitor {
+    launcher: Arc<SupervisorLauncher>,
     config: PathBuf,
-    own: Option<OwnNetwork>,
+    dedicated_network: Option<DedicatedNetwork>,
     user: Option<u32>,
     status: watch::Sender<SupervisorStatus>,
 }
 
-impl Keeper {
-    async fn run(self, left: Option<SupervisorRecord>, mut stopped: watch::Receiver<bool>) {
+impl SupervisorMonitor {
+    async fn run(self, orphan: Option<SupervisorRecord>, mut stopped: watch::Receiver<bool>) {
         let name = self.status.borrow().name.clone();
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut process = self.take_over(&name, left).await;
+        let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+        let mut process = self.adopt(&name, orphan).await;
         if process.is_none() {
-            self.start.leave_nobody(&name, self.user).await;
+            self.launcher.kill_leftovers(&name, self.user).await;
         }
         loop {
-            let reason = match process.take().map_or_else(|| self.begin(&name), Ok) {
-                Ok(mut running) => {
-                    self.status.send_modify(|status| status.pid = running.pid());
-                    let ended = tokio::select! {
-                        how = running.wait() => Some(how),
-                        () = told_to_stop(&mut stopped) => None,
+            let reason = match process.take().map_or_else(|| self.spawn(&name), Ok) {
+                Ok(mut child) => {
+                    self.status.send_modify(|status| status.pid = child.pid());
+                    let exit = tokio::select! {
+                        exit_reason = child.wait() => Some(exit_reason),
+                        () = stop_requested(&mut stopped) => None,
                     };
-                    running.stop().await;
-                    self.start.leave_nobody(&name, self.user).await;
-                    let Some(how) = ended else { return self.start.records.forget(&name) };
-                    how
+                    child.stop().await;
+                    self.launcher.kill_leftovers(&name, self.user).await;
+                    let Some(exit_reason) = exit else { return self.launcher.records.remove(&name) };
+                    exit_reason
                 }
-                Err(error) => format!("cannot start {}: {error}", self.start.program.display()),
+                Err(error) => format!("cannot start {}: {error}", self.launcher.program.display()),
             };
             tracing::warn!(supervisor = name, "{reason}; it is started again");
             self.status.send_modify(|status| {
@@ -143,28 +143,28 @@ impl Keeper {
                 status.reason = reason;
             });
             tokio::select! {
-                () = backoff.pause() => {}
-                () = told_to_stop(&mut stopped) => return self.start.records.forget(&name),
+                () = backoff.wait() => {}
+                () = stop_requested(&mut stopped) => return self.launcher.records.remove(&name),
             }
         }
     }
 
-    async fn take_over(&self, name: &str, left: Option<SupervisorRecord>) -> Option<Owned> {
-        let SupervisorRecord { config, process, network, .. } = left?;
+    async fn adopt(&self, name: &str, orphan: Option<SupervisorRecord>) -> Option<ManagedProcess> {
+        let SupervisorRecord { config, process, network, .. } = orphan?;
         let process = process?;
-        if !self.start.records.are_kept() {
-            end(name, &process, "this agent keeps nothing, it runs without --keep").await;
+        if !self.launcher.records.is_persistent() {
+            stop_orphan(name, &process, "this agent keeps nothing, it runs without --keep").await;
             return None;
         }
         if config != self.config {
-            end(name, &process, "its configuration is another file now").await;
+            stop_orphan(name, &process, "its configuration is another file now").await;
             return None;
         }
-        if network != self.own {
-            end(name, &process, "its network is another one now").await;
+        if network != self.dedicated_network {
+            stop_orphan(name, &process, "its network is another one now").await;
             return None;
         }
-        let adopted = Owned::adopt(&process, PATIENCE);
+        let adopted = ManagedProcess::adopt(&process, ADOPTED_GRACE_PERIOD);
         match &adopted {
             Some(_) => tracing::info!(supervisor = name, pid = process.pid, "goes on under this agent"),
             None => tracing::warn!(supervisor = name, "ended while no agent was there, see {}", process.log.display()),
@@ -172,41 +172,41 @@ impl Keeper {
         adopted
     }
 
-    fn begin(&self, name: &str) -> std::io::Result<Owned> {
-        let Start { self_exe, program, namespace, run_dir, records } = &*self.start;
+    fn spawn(&self, name: &str) -> std::io::Result<ManagedProcess> {
+        let SupervisorLauncher { self_exe, program, namespace, run_dir, records } = &*self.launcher;
         let logs = run_dir.join("supervisors");
         std::fs::create_dir_all(&logs)?;
-        let text = |path: &Path| path.display().to_string();
-        let command = vec![text(program), "run".into(), "--config".into(), text(&self.config)];
-        let namespace = self.own.map(OwnNetwork::namespace).or_else(|| namespace.clone());
+        let path_arg = |path: &Path| path.display().to_string();
+        let command = vec![path_arg(program), "run".into(), "--config".into(), path_arg(&self.config)];
+        let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());
         let launch = Launch::supervisor(command, namespace);
-        let launch = if records.are_kept() { launch.outliving_us() } else { launch };
+        let launch = if records.is_persistent() { launch.detached() } else { launch };
         let log = logs.join(format!("{name}.log"));
-        Owned::start("supervisor", self_exe, &launch, &log, &Marks::new(run_dir), |process| {
-            records.change(name, |record| {
+        ManagedProcess::start("supervisor", self_exe, &launch, &log, &ProcessMarkers::new(run_dir), |process| {
+            records.update(name, |record| {
                 record.config.clone_from(&self.config);
-                record.network = self.own;
+                record.network = self.dedicated_network;
                 record.process = Some(process);
             });
         })
     }
 }
 
-async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
+async fn stop_requested(stopped: &mut watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
 /// Removes the network of a supervisor that has ended. What cannot be removed now goes when the next agent starts.
-pub(super) async fn close(flows: &Flows, own: OwnNetwork) {
-    if let Err(error) = flows.close_network(own).await {
-        tracing::warn!(%error, "{} is left, of a supervisor that has ended", own.namespace().display());
+pub(super) async fn remove_network(flows: &FlowManager, dedicated_network: DedicatedNetwork) {
+    if let Err(error) = flows.close_network(dedicated_network).await {
+        tracing::warn!(%error, "{} is left, of a supervisor that has ended", dedicated_network.namespace().display());
     }
 }
 
 /// Ends a supervisor that an agent before us has started.
-pub(super) async fn end(name: &str, process: &Process, why: &str) {
-    if let Some(mut running) = Owned::adopt(process, PATIENCE) {
-        tracing::warn!(supervisor = name, pid = process.pid, "is ended: {why}");
-        running.stop().await;
+pub(super) async fn stop_orphan(name: &str, process: &ProcessRecord, reason: &str) {
+    if let Some(mut child) = ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {
+        tracing::warn!(supervisor = name, pid = process.pid, "is ended: {reason}");
+        child.stop().await;
     }
 }

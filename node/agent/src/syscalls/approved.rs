@@ -4,25 +4,25 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use nova_daemon::file_watch;
-use nova_daemon::file_watch::Versions;
-use nova_syscall_supervisor::{Config, Profiles};
+use nova_daemon::file_watch::FileVersions;
+use nova_syscall_supervisor::{Config, ProfileStore};
 
 /// What was read last.
 #[derive(Default)]
-pub(super) struct Approved(Mutex<Option<(Versions, Arc<Profiles>)>>);
+pub(super) struct ProfileCache(Mutex<Option<(FileVersions, Arc<ProfileStore>)>>);
 
-impl Approved {
+impl ProfileCache {
     /// The profiles as they are in force now, and the mistakes in their files. `path` is that of `config`.
-    pub(super) fn now(&self, path: &Path, config: &Config) -> (Arc<Profiles>, Vec<String>) {
+    pub(super) fn get(&self, path: &Path, config: &Config) -> (Arc<ProfileStore>, Vec<String>) {
         // These are read once: the supervisor, which writes down the serials that it has seen, changes them with the folder.
-        let settings = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
+        let versions = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
         // Held until all is read, so that pods that start together do not read the same.
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = kept.take().filter(|(of, _)| *of == settings);
-        let profiles = same.map_or_else(|| Arc::new(Profiles::new(&config.profiles, &config.node)), |(_, same)| same);
-        let mistakes = profiles.look();
-        *kept = Some((settings, Arc::clone(&profiles)));
-        (profiles, mistakes)
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
+        let profiles = current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
+        let diagnostics = profiles.refresh();
+        *cached = Some((versions, Arc::clone(&profiles)));
+        (profiles, diagnostics)
     }
 }
 
@@ -48,16 +48,16 @@ socket = \"syscalls.sock\"
 ";
 
     #[test]
-    fn profiles_are_kept_until_the_supervisor_has_seen_others() {
+    fn caches_profiles_until_serials_change() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("syscalls.toml");
         std::fs::write(&path, CONFIG).expect("written");
         let config = Config::load(&path).expect("valid");
-        let approved = Approved::default();
-        let (first, mistakes) = approved.now(&path, &config);
-        assert!(!mistakes.is_empty(), "there are no keys");
-        assert!(Arc::ptr_eq(&first, &approved.now(&path, &config).0), "for the next pod");
+        let cache = ProfileCache::default();
+        let (first, diagnostics) = cache.get(&path, &config);
+        assert!(!diagnostics.is_empty(), "there are no keys");
+        assert!(Arc::ptr_eq(&first, &cache.get(&path, &config).0), "for the next pod");
         std::fs::write(dir.path().join("serials.json"), "{}").expect("written");
-        assert!(!Arc::ptr_eq(&first, &approved.now(&path, &config).0), "others were seen");
+        assert!(!Arc::ptr_eq(&first, &cache.get(&path, &config).0), "others were seen");
     }
 }

@@ -14,39 +14,39 @@ use std::sync::{Mutex, PoisonError};
 
 use nova_model::{Backend, Endpoint, Workload};
 use nova_proto::ids::ImageDigest;
-use nova_syscall_supervisor::{App, Config};
+use nova_syscall_supervisor::{AppIdentity, Config};
 use serde_json::{Value, json};
 
-use self::approved::Approved;
+use self::approved::ProfileCache;
 use crate::placement::Placement;
 
 /// The syscall supervisor of this node, as its agent sees it.
-pub struct Syscalls {
+pub struct SyscallIntegration {
     /// `syscalls.toml`
     config: PathBuf,
     /// Whether workloads without an image digest run, without control.
     optional: bool,
     /// What guests dial. It listens there until it is started anew.
     port: u32,
-    approved: Approved,
+    approved: ProfileCache,
     /// Rows of its endpoints file, by pod. They hold boot tokens.
     rows: Mutex<BTreeMap<String, Value>>,
 }
 
-impl fmt::Debug for Syscalls {
+impl fmt::Debug for SyscallIntegration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Syscalls").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
-impl Syscalls {
+impl SyscallIntegration {
     /// For the supervisor of this configuration, which has no guests yet.
     ///
     /// # Errors
     /// When the configuration cannot be read, or the endpoints file cannot be written.
     pub fn new(config: &Path, optional: bool) -> Result<Self, String> {
         let syscalls = Self::open(config, optional)?;
-        syscalls.change(|_| {})?;
+        syscalls.update(|_| {})?;
         Ok(syscalls)
     }
 
@@ -56,7 +56,7 @@ impl Syscalls {
     /// When the configuration cannot be read.
     pub fn open(config: &Path, optional: bool) -> Result<Self, String> {
         let port = Config::load(config).map_err(|report| report.to_string())?.port();
-        let approved = Approved::default();
+        let approved = ProfileCache::default();
         Ok(Self { config: config.to_owned(), optional, port, approved, rows: Mutex::default() })
     }
 
@@ -83,30 +83,30 @@ impl Syscalls {
         if !config.record {
             self.check_profile(&config, endpoint, image)?;
         }
-        let row = row(placement, image, generation, token, backend);
-        self.change(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
+        let row = endpoint_entry(placement, image, generation, token, backend);
+        self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
     }
 
     /// Notes a guest that an agent before us has let start.
-    pub(crate) fn note(&self, placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) {
+    pub(crate) fn register_adopted(&self, placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) {
         let Some(image) = &placement.endpoint.image else { return };
-        let row = row(placement, image, generation, token, backend);
+        let row = endpoint_entry(placement, image, generation, token, backend);
         self.rows.lock().unwrap_or_else(PoisonError::into_inner).insert(placement.pod_uid().to_owned(), row);
     }
 
     /// Tells the supervisor of all guests that are noted.
-    pub(crate) fn tell(&self) {
-        if let Err(error) = self.change(|_| {}) {
+    pub(crate) fn publish(&self) {
+        if let Err(error) = self.update(|_| {}) {
             tracing::warn!("the syscall supervisor is not told which guests there are: {error}");
         }
     }
 
     /// The pod's guest is gone, or going.
-    pub fn forget(&self, pod_uid: &str) {
+    pub fn unregister(&self, pod_uid: &str) {
         if !self.rows.lock().unwrap_or_else(PoisonError::into_inner).contains_key(pod_uid) {
             return;
         }
-        if let Err(error) = self.change(|rows| drop(rows.remove(pod_uid))) {
+        if let Err(error) = self.update(|rows| drop(rows.remove(pod_uid))) {
             tracing::warn!("the syscall supervisor still waits for the guest of {pod_uid}: {error}");
         }
     }
@@ -128,15 +128,15 @@ impl Syscalls {
     /// Whether the supervisor would let it start: it reads profiles, serials and revocations in the same way.
     fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), String> {
         let Workload { id, tenant, .. } = &endpoint.workload;
-        let (profiles, mistakes) = self.approved.now(&self.config, config);
-        if profiles.has(&App { tenant: tenant.clone(), workload: id.clone(), image: Some(image.clone()) }) {
+        let (profiles, diagnostics) = self.approved.get(&self.config, config);
+        if profiles.has_profile(&AppIdentity { tenant: tenant.clone(), workload: id.clone(), image: Some(image.clone()) }) {
             return Ok(());
         }
-        let mistakes: String = mistakes.iter().map(|mistake| format!("; {mistake}")).collect();
+        let diagnostics: String = diagnostics.iter().map(|diagnostic| format!("; {diagnostic}")).collect();
         Err(format!(
             "no approved syscall profile is in force for workload {id} with image {image}: run it on a node that records, make one with \
              `nova-policy profile propose --log syscalls.jsonl --workload {id} --image {image}`, have it approved and signed, and put it into \
-             {}{mistakes}",
+             {}{diagnostics}",
             config.profiles.dir.display()
         ))
     }
@@ -150,21 +150,21 @@ impl Syscalls {
     }
 
     /// Changes the rows, and writes all of them in one step: whoever follows the file never sees half of it.
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), String> {
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), String> {
         let Config { endpoints: path, run_as, .. } = self.config()?;
         // Held until the file is there, so that no older state comes last.
         let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut rows);
         // JSON is YAML too.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
-        replace(&path, &text, run_as).map_err(|error| {
+        replace_file(&path, &text, run_as).map_err(|error| {
             format!("cannot write {}: {error}; make its folder, and let this agent write it", path.display())
         })
     }
 }
 
 /// What the supervisor needs of a pod: how its guest is recognised, and which profile is for it.
-fn row(placement: &Placement, image: &ImageDigest, generation: u64, token: &[u8; 16], backend: &Backend) -> Value {
+fn endpoint_entry(placement: &Placement, image: &ImageDigest, generation: u64, token: &[u8; 16], backend: &Backend) -> Value {
     let endpoint = &placement.endpoint;
     let backend = match backend {
         Backend::Vsock { cid } => json!({ "vsock_cid": cid }),
@@ -186,9 +186,9 @@ fn row(placement: &Placement, image: &ImageDigest, generation: u64, token: &[u8;
 }
 
 /// Replaces a file by one that only its reader may read: it holds boot tokens.
-fn replace(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(folder)?;
+fn replace_file(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o400))?;
     if let Some((uid, gid)) = reader {
@@ -204,7 +204,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
-    use nova_profile::{Approvers, Profile, Role};
+    use nova_profile::{ApproverKeys, Profile, Role};
 
     use super::*;
     use crate::load::parse;
@@ -213,15 +213,15 @@ mod tests {
     const BACKEND: Backend = Backend::Vsock { cid: 42 };
 
     /// A configuration, and what it names.
-    fn node(more: &str) -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::create_dir(folder.path().join("profiles")).expect("made");
-        fs::write(folder.path().join("keys.json"), "{}").expect("written");
-        let config = folder.path().join("syscalls.toml");
+    fn setup(extra: &str) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("profiles")).expect("made");
+        fs::write(dir.path().join("keys.json"), "{}").expect("written");
+        let config = dir.path().join("syscalls.toml");
         let text = "[endpoints]\nfile = \"endpoints.yaml\"\n[profiles]\ndir = \"profiles\"\nkeys = \"keys.json\"\nserials = \"serials.json\"\n\
                     [guests]\nroot = \"guests\"\n[audit]\nfile = \"syscalls.jsonl\"\n[admin]\nsocket = \"syscalls.sock\"\n";
-        fs::write(&config, format!("[node]\nid = \"node-1\"\n{more}\n{text}")).expect("written");
-        (folder, config)
+        fs::write(&config, format!("[node]\nid = \"node-1\"\n{extra}\n{text}")).expect("written");
+        (dir, config)
     }
 
     fn pod(image: &str) -> Placement {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     /// A signed profile of workload a for the image of digit 1.
-    fn publish(folder: &Path) {
+    fn publish(dir: &Path) {
         let profile = json!({
             "version": 1, "tenant": "t", "workload": "a", "image": format!("sha256:{}", "1".repeat(64)), "serial": 1,
             "seccomp": {
@@ -251,72 +251,72 @@ mod tests {
             "nova": {"programs": [], "execute": ["/bin"]},
         });
         let profile = Profile::parse(profile.to_string().as_bytes()).expect("a profile");
-        let ((owner, owners), (security, guards), (release, keys)) = (key("owner"), key("security"), key("release"));
+        let ((owner, owners), (security, security_keys), (release, keys)) = (key("owner"), key("security"), key("release"));
         let approvals = [(Role::Owner, &owner, "owner"), (Role::Security, &security, "security")]
             .map(|(role, key, id)| nova_profile::approve(&profile, role, key, id).expect("approved"));
-        let approvers = Approvers { owners: &owners, security: &guards };
+        let approvers = ApproverKeys { owners: &owners, security: &security_keys };
         let signed = nova_profile::sign(&profile, None, &approvals, approvers, &release, "release").expect("signed");
-        fs::write(folder.join("keys.json"), keys.to_json()).expect("written");
-        fs::write(folder.join("profiles/a.json"), signed).expect("written");
+        fs::write(dir.join("keys.json"), keys.to_json()).expect("written");
+        fs::write(dir.join("profiles/a.json"), signed).expect("written");
     }
 
     #[test]
-    fn only_a_workload_whose_image_has_a_signed_profile_starts() {
-        let (folder, config) = node("");
-        let syscalls = Syscalls::new(&config, false).expect("a node");
+    fn requires_signed_profile_for_image() {
+        let (dir, config) = setup("");
+        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
         let admit = |placement: &Placement| syscalls.admit(placement, 1, &TOKEN, &BACKEND);
-        let refusal = admit(&pod(&image("1"))).expect_err("there is no profile");
+        let error = admit(&pod(&image("1"))).expect_err("there is no profile");
         let command = "nova-policy profile propose --log syscalls.jsonl --workload a --image sha256:1111";
-        assert!(refusal.contains(command), "{refusal}");
-        publish(folder.path());
+        assert!(error.contains(command), "{error}");
+        publish(dir.path());
         admit(&pod(&image("1"))).expect("it has one");
         admit(&pod(&image("2"))).expect_err("that is for another image");
-        let serials = folder.path().join("serials.json");
+        let serials = dir.path().join("serials.json");
         fs::write(&serials, format!("{{\"t/a/sha256:{}\": [2, \"\"]}}", "1".repeat(64))).expect("written");
         admit(&pod(&image("1"))).expect_err("the supervisor has seen a newer one");
         fs::remove_file(serials).expect("removed");
         admit(&pod(&image("1"))).expect("it has one");
-        fs::write(folder.path().join("keys.json"), "{}").expect("written");
+        fs::write(dir.path().join("keys.json"), "{}").expect("written");
         admit(&pod(&image("1"))).expect_err("nobody that the node knows has signed it");
     }
 
     #[test]
-    fn a_node_that_records_starts_what_has_no_profile_and_none_starts_what_has_no_image_unless_told_so() {
-        let (_folder, config) = node("mode = \"dev\"\nrecord = true");
-        let syscalls = Syscalls::new(&config, false).expect("a node");
+    fn record_mode_needs_image_but_no_profile() {
+        let (_dir, config) = setup("mode = \"dev\"\nrecord = true");
+        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
         syscalls.admit(&pod(&image("1")), 1, &TOKEN, &BACKEND).expect("it is recorded");
         syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect_err("whose profile would that be?");
-        let syscalls = Syscalls::new(&config, true).expect("a node");
+        let syscalls = SyscallIntegration::new(&config, true).expect("a node");
         syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect("without control");
     }
 
     #[test]
-    fn guests_dial_the_port_that_the_supervisor_listens_on() {
-        let (_folder, config) = node("");
+    fn reads_port_from_supervisor_config() {
+        let (_dir, config) = setup("");
         let text = fs::read_to_string(&config).expect("there");
-        for (more, port) in [("", 15010), ("port = 15011\n", 15011)] {
-            fs::write(&config, text.replace("[guests]\n", &format!("[guests]\n{more}"))).expect("written");
-            assert_eq!(Syscalls::new(&config, false).expect("a node").port(), port);
+        for (extra, port) in [("", 15010), ("port = 15011\n", 15011)] {
+            fs::write(&config, text.replace("[guests]\n", &format!("[guests]\n{extra}"))).expect("written");
+            assert_eq!(SyscallIntegration::new(&config, false).expect("a node").port(), port);
         }
     }
 
     #[test]
-    fn the_supervisor_is_told_of_each_boot_and_nobody_else_can_read_it() {
-        let (folder, config) = node("mode = \"dev\"\nrecord = true");
-        let file = folder.path().join("endpoints.yaml");
+    fn publishes_boots_in_private_file() {
+        let (dir, config) = setup("mode = \"dev\"\nrecord = true");
+        let file = dir.path().join("endpoints.yaml");
         let rows = || {
             let text = fs::read_to_string(&file).expect("there");
             nova_model::parse("endpoints.yaml", &text).expect("as the supervisor reads it").endpoints
         };
-        let syscalls = Syscalls::new(&config, false).expect("a node");
+        let syscalls = SyscallIntegration::new(&config, false).expect("a node");
         assert!(rows().is_empty());
         syscalls.admit(&pod(&image("1")), 3, &TOKEN, &BACKEND).expect("admitted");
-        let told = rows().remove(0);
-        assert_eq!((told.endpoint.generation, told.boot_token.map(|token| token.0)), (3, Some(TOKEN)));
-        assert_eq!(told.endpoint.image, pod(&image("1")).endpoint.image);
-        assert_eq!(told.backend, Some(BACKEND));
+        let entry = rows().remove(0);
+        assert_eq!((entry.endpoint.generation, entry.boot_token.map(|token| token.0)), (3, Some(TOKEN)));
+        assert_eq!(entry.endpoint.image, pod(&image("1")).endpoint.image);
+        assert_eq!(entry.backend, Some(BACKEND));
         assert_eq!(fs::metadata(&file).expect("there").mode() & 0o777, 0o400);
-        syscalls.forget("pod-a");
+        syscalls.unregister("pod-a");
         assert!(rows().is_empty());
     }
 }

@@ -4,36 +4,36 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_daemon::admin::Response;
+use nova_daemon::admin::AdminResponse;
 use nova_daemon::unix::UnixStream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 /// One that does not answer in this time does not answer its guests either.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest answer that is read, in bytes.
-const LONGEST: u64 = 1024 * 1024;
+const MAX_RESPONSE_LEN: u64 = 1024 * 1024;
 
 /// Asks it on its operator's socket.
 ///
 /// # Errors
 /// What is wrong, and what to do.
 pub(super) async fn check(socket: &Path) -> Result<(), String> {
-    let problem = match timeout(PATIENCE, ask(socket)).await {
-        Ok(Ok(Response::Result(answer))) if answer["ready"] == true => return Ok(()),
-        Ok(Ok(Response::Result(_))) => "cannot decide; `nova-syscall-supervisor ready` says why".to_owned(),
-        Ok(Ok(Response::Error(failure))) => format!("{}; {}", failure.message, failure.remedy),
+    let problem = match timeout(PROBE_TIMEOUT, query_ready(socket)).await {
+        Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => return Ok(()),
+        Ok(Ok(AdminResponse::Result(_))) => "cannot decide; `nova-syscall-supervisor ready` says why".to_owned(),
+        Ok(Ok(AdminResponse::Error(failure))) => format!("{}; {}", failure.message, failure.remedy),
         Ok(Err(error)) => format!("does not answer: {error}; start it, and let this agent use its socket"),
         Err(_) => "does not answer in time; its log says why".to_owned(),
     };
     Err(format!("the syscall supervisor at {} {problem}", socket.display()))
 }
 
-async fn ask(socket: &Path) -> io::Result<Response> {
+async fn query_ready(socket: &Path) -> io::Result<AdminResponse> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(b"{\"op\":\"ready\"}\n").await?;
     let mut line = Vec::new();
-    BufReader::new(stream.take(LONGEST)).read_until(b'\n', &mut line).await?;
+    BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line).await?;
     Ok(serde_json::from_slice(&line)?)
 }
 
@@ -44,21 +44,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_supervisor_that_says_that_it_is_ready_counts() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let socket = folder.path().join("s");
+    async fn requires_ready_response() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let socket = dir.path().join("s");
         assert!(check(&socket).await.expect_err("nobody is there").contains("start it"));
         let listener = UnixListener::bind(&socket).expect("binds");
-        for (answer, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)] {
+        for (response, is_ready) in [("{\"result\":{\"ready\":true}}", true), ("{\"result\":{\"ready\":false}}", false)] {
             let server = async {
                 let (mut stream, _) = listener.accept().await.expect("asked");
-                let mut question = [0; 15];
-                stream.read_exact(&mut question).await.expect("a question");
-                assert_eq!(question, *b"{\"op\":\"ready\"}\n");
-                stream.write_all(format!("{answer}\n").as_bytes()).await.expect("answered");
+                let mut request = [0; 15];
+                stream.read_exact(&mut request).await.expect("a question");
+                assert_eq!(request, *b"{\"op\":\"ready\"}\n");
+                stream.write_all(format!("{response}\n").as_bytes()).await.expect("answered");
             };
-            let (found, ()) = tokio::join!(check(&socket), server);
-            assert_eq!(found.is_ok(), is_ready, "{found:?}");
+            let (result, ()) = tokio::join!(check(&socket), server);
+            assert_eq!(result.is_ok(), is_ready, "{result:?}");
         }
     }
 }

@@ -11,7 +11,7 @@ use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate,
 use tokio::sync::{mpsc, watch};
 
 /// Updates that may wait for a slow supervisor before its session is ended.
-const SESSION_QUEUE: usize = 1024;
+const SESSION_QUEUE_LEN: usize = 1024;
 
 /// One supervisor instance: the slots of the shared one, or of one dedicated workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub struct SlotInfo {
 
 /// Answer of one slot about one endpoint.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SlotStatus {
+pub struct SlotEndpointStatus {
     /// Who answered.
     pub slot: SlotKey,
     /// Whether that slot is connected now.
@@ -54,7 +54,7 @@ pub struct SlotStatus {
 
 /// The table. Cheap to share behind an `Arc`; no call waits.
 #[derive(Debug)]
-pub struct Table {
+pub struct EndpointTable {
     inner: Mutex<Inner>,
     changed: watch::Sender<u64>,
 }
@@ -76,7 +76,7 @@ struct Session {
     updates: mpsc::Sender<EndpointUpdate>,
 }
 
-impl Table {
+impl EndpointTable {
     /// An empty table of `epoch`. A restarted agent must take a higher epoch than the one before.
     #[must_use]
     pub fn new(epoch: u64) -> Self {
@@ -99,16 +99,16 @@ impl Table {
             // Whoever refused a change goes on with what was before it: only the answer to this says that nothing is held.
             inner.acks.retain(|(uid, _), status| *uid != endpoint.pod_uid || status.phase() != Phase::Rejected);
         }
-        let before = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
+        let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
         inner.revision += 1;
         inner.publish(|key| {
-            if sees(key, &endpoint) {
+            if is_visible(key, &endpoint) {
                 return Some(Op::Upsert(endpoint.clone()));
             }
-            before.as_ref().filter(|old| sees(key, old)).map(|old| Op::Remove(key_of(old)))
+            previous.as_ref().filter(|old| is_visible(key, old)).map(|old| Op::Remove(endpoint_key(old)))
         });
         drop(inner);
-        self.note_change();
+        self.notify();
     }
 
     /// Removes an endpoint if its generation is still the one in the table; says whether it was.
@@ -119,19 +119,19 @@ impl Table {
         }
         let Some(old) = inner.endpoints.remove(pod_uid) else { return false };
         inner.revision += 1;
-        inner.publish(|key| sees(key, &old).then(|| Op::Remove(key_of(&old))));
+        inner.publish(|key| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
         drop(inner);
-        self.note_change();
+        self.notify();
         true
     }
 
     /// Starts a session: the first update is the snapshot. An older session of the same slot ends.
     pub fn join(&self, hello: Hello) -> (SessionId, mpsc::Receiver<EndpointUpdate>) {
         let key = SlotKey { dedicated: hello.dedicated_workload, slot: hello.slot };
-        let (updates, receiver) = mpsc::channel(SESSION_QUEUE);
+        let (updates, receiver) = mpsc::channel(SESSION_QUEUE_LEN);
         let mut inner = self.lock();
-        let before = inner.live_slots(&key);
+        let previous_count = inner.live_slots(&key);
         inner.sessions.retain(|_, session| session.key != key);
         let info = SlotInfo {
             instance: hello.instance,
@@ -145,38 +145,38 @@ impl Table {
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
         inner.sessions.insert(id, Session { key: key.clone(), updates: updates.clone() });
-        if inner.live_slots(&key) == before {
+        if inner.live_slots(&key) == previous_count {
             let _ = updates.try_send(inner.snapshot(&key));
         } else {
-            inner.tell_slots(&key);
+            inner.publish_slot_count(&key);
         }
         drop(inner);
-        self.note_change();
+        self.notify();
         (id, receiver)
     }
 
     /// Ends a session. What the slot last said is kept.
     pub fn leave(&self, id: SessionId) {
         let mut inner = self.lock();
-        inner.end(&[id]);
+        inner.close_sessions(&[id]);
         drop(inner);
-        self.note_change();
+        self.notify();
     }
 
     /// Notes what a session says about an endpoint. Answers about an unknown endpoint or another generation are dropped.
     pub fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
         let mut inner = self.lock();
         let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone()) else { return };
-        let current = inner.endpoints.get(&status.pod_uid).is_some_and(|known| known.generation == status.generation);
+        let current = inner.endpoints.get(&status.pod_uid).is_some_and(|endpoint| endpoint.generation == status.generation);
         if current {
             inner.acks.insert((status.pod_uid.clone(), key), status);
         }
         drop(inner);
-        self.note_change();
+        self.notify();
     }
 
     /// Notes the revision that a session applied.
-    pub fn applied(&self, id: SessionId, revision: u64) {
+    pub fn record_applied(&self, id: SessionId, revision: u64) {
         let mut inner = self.lock();
         let highest = inner.revision;
         if let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone())
@@ -185,23 +185,23 @@ impl Table {
             info.applied = info.applied.max(revision.min(highest));
         }
         drop(inner);
-        self.note_change();
+        self.notify();
     }
 
     /// What the supervisors of one workload serve; those that all others share when `dedicated` is empty.
     #[must_use]
-    pub fn endpoints_of(&self, dedicated: &str) -> Vec<Endpoint> {
-        self.lock().seen_by(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
+    pub fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
+        self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
 
     /// What each slot that may see the endpoint says about this generation of it.
     #[must_use]
-    pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotStatus> {
+    pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotEndpointStatus> {
         let inner = self.lock();
         let Some(endpoint) = inner.endpoints.get(pod_uid) else { return Vec::new() };
-        let slots = inner.slots.iter().filter(|(key, _)| sees(key, endpoint));
+        let slots = inner.slots.iter().filter(|(key, _)| is_visible(key, endpoint));
         slots
-            .map(|(key, info)| SlotStatus {
+            .map(|(key, info)| SlotEndpointStatus {
                 slot: key.clone(),
                 live: info.live,
                 status: inner
@@ -227,7 +227,7 @@ impl Table {
     }
 
     /// Notes a slot that serves what an agent before us has told it, and has not called us yet.
-    pub fn note_away(&self, key: SlotKey) {
+    pub fn register_disconnected(&self, key: SlotKey) {
         self.lock().slots.entry(key).or_default();
     }
 
@@ -250,7 +250,7 @@ impl Table {
         self.changed.subscribe()
     }
 
-    fn note_change(&self) {
+    fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 
@@ -261,12 +261,12 @@ impl Table {
 }
 
 impl Inner {
-    fn seen_by(&self, key: &SlotKey) -> Vec<Endpoint> {
-        self.endpoints.values().filter(|endpoint| sees(key, endpoint)).cloned().collect()
+    fn visible_to(&self, key: &SlotKey) -> Vec<Endpoint> {
+        self.endpoints.values().filter(|endpoint| is_visible(key, endpoint)).cloned().collect()
     }
 
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
-        self.update(Op::Snapshot(Snapshot { endpoints: self.seen_by(key) }), key)
+        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key) }), key)
     }
 
     fn update(&self, op: Op, to: &SlotKey) -> EndpointUpdate {
@@ -276,40 +276,40 @@ impl Inner {
 
     /// How many sessions serve the same endpoints as `key`.
     fn live_slots(&self, key: &SlotKey) -> u32 {
-        let all = self.sessions.values().filter(|session| session.key.dedicated == key.dedicated).count();
-        u32::try_from(all).unwrap_or(u32::MAX)
+        let count = self.sessions.values().filter(|session| session.key.dedicated == key.dedicated).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
     }
 
     /// Tells everybody who serves the same endpoints as `key` how many they are now, with a snapshot: it changes nothing else.
-    fn tell_slots(&mut self, key: &SlotKey) {
+    fn publish_slot_count(&mut self, key: &SlotKey) {
         self.revision += 1;
-        let same = self.sessions.iter().filter(|(_, session)| session.key.dedicated == key.dedicated);
-        let ended: Vec<SessionId> = same
+        let peers = self.sessions.iter().filter(|(_, session)| session.key.dedicated == key.dedicated);
+        let overflowed: Vec<SessionId> = peers
             .filter(|(_, session)| session.updates.try_send(self.snapshot(&session.key)).is_err())
             .map(|(id, _)| *id)
             .collect();
-        self.end(&ended);
+        self.close_sessions(&overflowed);
     }
 
     /// Ends sessions, and tells those who are left.
-    fn end(&mut self, sessions: &[SessionId]) {
+    fn close_sessions(&mut self, sessions: &[SessionId]) {
         for id in sessions {
             let Some(session) = self.sessions.remove(id) else { continue };
             if let Some(info) = self.slots.get_mut(&session.key) {
                 info.live = false;
             }
             // The supervisor of a workload that is not here any more does not come back.
-            let is_needed = self.endpoints.values().any(|endpoint| sees(&session.key, endpoint));
+            let is_needed = self.endpoints.values().any(|endpoint| is_visible(&session.key, endpoint));
             if !session.key.dedicated.is_empty() && !is_needed {
                 self.slots.remove(&session.key);
             }
-            self.tell_slots(&session.key);
+            self.publish_slot_count(&session.key);
         }
     }
 
     /// Sends each session its own view of one change and ends the sessions whose queue is full.
     fn publish(&mut self, op_for: impl Fn(&SlotKey) -> Option<Op>) {
-        let ended: Vec<SessionId> = self
+        let overflowed: Vec<SessionId> = self
             .sessions
             .iter()
             .filter(|(_, session)| {
@@ -317,22 +317,22 @@ impl Inner {
             })
             .map(|(id, _)| *id)
             .collect();
-        self.end(&ended);
+        self.close_sessions(&overflowed);
     }
 }
 
-impl SlotStatus {
+impl SlotEndpointStatus {
     fn is_in(&self, phases: &[Phase]) -> bool {
         self.status.as_ref().is_some_and(|status| phases.contains(&status.phase()))
     }
 }
 
 /// A dedicated instance sees its own workload and nothing else; the shared one never sees dedicated workloads.
-fn sees(key: &SlotKey, endpoint: &Endpoint) -> bool {
+fn is_visible(key: &SlotKey, endpoint: &Endpoint) -> bool {
     if endpoint.isolation == "dedicated" { key.dedicated == endpoint.workload_id } else { key.dedicated.is_empty() }
 }
 
-fn key_of(endpoint: &Endpoint) -> EndpointKey {
+fn endpoint_key(endpoint: &Endpoint) -> EndpointKey {
     EndpointKey { pod_uid: endpoint.pod_uid.clone(), generation: endpoint.generation }
 }
 

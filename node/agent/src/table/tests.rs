@@ -25,8 +25,8 @@ fn drain(receiver: &mut mpsc::Receiver<EndpointUpdate>) -> Vec<EndpointUpdate> {
 }
 
 #[test]
-fn an_answer_about_another_generation_counts_for_nothing() {
-    let table = Table::new(1);
+fn ignores_ack_for_other_generation() {
+    let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 2));
     let (id, _updates) = table.join(hello(0, ""));
     table.acknowledge(id, status("p", 1, Phase::Healthy));
@@ -37,8 +37,8 @@ fn an_answer_about_another_generation_counts_for_nothing() {
 }
 
 #[test]
-fn a_remove_for_an_old_generation_is_ignored() {
-    let table = Table::new(1);
+fn ignores_remove_of_old_generation() {
+    let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 2));
     let (_, mut updates) = table.join(hello(0, ""));
     assert!(!table.remove("p", 1));
@@ -46,23 +46,23 @@ fn a_remove_for_an_old_generation_is_ignored() {
 }
 
 #[test]
-fn a_snapshot_comes_first_and_every_delta_has_a_higher_revision() {
-    let table = Table::new(7);
+fn sends_snapshot_then_ordered_deltas() {
+    let table = EndpointTable::new(7);
     table.upsert(endpoint("p", 1));
     let (_, mut updates) = table.join(hello(0, ""));
     table.upsert(endpoint("q", 1));
     assert!(table.remove("p", 1));
-    let seen = drain(&mut updates);
-    assert!(matches!(&seen[0].op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.len() == 1));
-    assert!(matches!(&seen[1].op, Some(Op::Upsert(endpoint)) if endpoint.pod_uid == "q"));
-    assert!(matches!(&seen[2].op, Some(Op::Remove(key)) if key.pod_uid == "p" && key.generation == 1));
-    assert!(seen.windows(2).all(|pair| pair[0].revision < pair[1].revision));
-    assert!(seen.iter().all(|update| update.epoch == 7));
+    let received = drain(&mut updates);
+    assert!(matches!(&received[0].op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.len() == 1));
+    assert!(matches!(&received[1].op, Some(Op::Upsert(endpoint)) if endpoint.pod_uid == "q"));
+    assert!(matches!(&received[2].op, Some(Op::Remove(key)) if key.pod_uid == "p" && key.generation == 1));
+    assert!(received.windows(2).all(|pair| pair[0].revision < pair[1].revision));
+    assert!(received.iter().all(|update| update.epoch == 7));
 }
 
 #[test]
-fn a_pod_is_drained_only_when_every_slot_says_so_also_one_that_is_away() {
-    let table = Table::new(1);
+fn drain_waits_for_disconnected_slot() {
+    let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 1));
     assert!(table.is_drained("p", 1), "nobody ever joined, so nobody holds anything");
     let (a, _updates_a) = table.join(hello(0, ""));
@@ -78,8 +78,8 @@ fn a_pod_is_drained_only_when_every_slot_says_so_also_one_that_is_away() {
 }
 
 #[test]
-fn whoever_refused_a_change_may_still_serve_and_is_drained_only_when_it_says_so() {
-    let table = Table::new(1);
+fn drain_ignores_earlier_rejection() {
+    let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 1));
     let (a, _updates) = table.join(hello(0, ""));
     table.acknowledge(a, status("p", 1, Phase::Serving));
@@ -91,9 +91,9 @@ fn whoever_refused_a_change_may_still_serve_and_is_drained_only_when_it_says_so(
 }
 
 #[test]
-fn a_slot_that_a_former_agent_had_counts_as_not_drained_until_it_calls_and_says_so() {
-    let table = Table::new(1);
-    table.note_away(SlotKey { dedicated: String::new(), slot: 0 });
+fn drain_waits_for_inherited_slot() {
+    let table = EndpointTable::new(1);
+    table.register_disconnected(SlotKey { dedicated: String::new(), slot: 0 });
     table.upsert(endpoint("p", 1));
     assert!(!table.is_drained("p", 1), "it serves, and has not heard of us");
     let (a, _updates) = table.join(hello(0, ""));
@@ -103,10 +103,10 @@ fn a_slot_that_a_former_agent_had_counts_as_not_drained_until_it_calls_and_says_
 }
 
 #[test]
-fn the_slot_of_a_workload_that_is_gone_is_forgotten_with_its_supervisor() {
-    let table = Table::new(1);
-    let own = Endpoint { isolation: "dedicated".into(), ..endpoint("p", 1) };
-    table.upsert(own);
+fn forgets_slot_of_removed_workload() {
+    let table = EndpointTable::new(1);
+    let dedicated = Endpoint { isolation: "dedicated".into(), ..endpoint("p", 1) };
+    table.upsert(dedicated);
     let (id, _updates) = table.join(hello(0, "p"));
     table.leave(id);
     assert_eq!(table.slots().len(), 1, "it is away, and comes back");
@@ -117,20 +117,20 @@ fn the_slot_of_a_workload_that_is_gone_is_forgotten_with_its_supervisor() {
 }
 
 #[test]
-fn a_dedicated_workload_is_hidden_from_the_shared_instance() {
-    let table = Table::new(1);
+fn hides_dedicated_workload_from_shared() {
+    let table = EndpointTable::new(1);
     let (_, mut shared) = table.join(hello(0, ""));
-    let (_, mut own) = table.join(hello(0, "p"));
+    let (_, mut dedicated) = table.join(hello(0, "p"));
     table.upsert(Endpoint { isolation: "dedicated".into(), ..endpoint("p", 1) });
     assert_eq!(drain(&mut shared).len(), 1, "only the empty snapshot");
-    assert_eq!(drain(&mut own).len(), 2);
+    assert_eq!(drain(&mut dedicated).len(), 2);
     table.upsert(endpoint("p", 1));
-    assert!(matches!(drain(&mut own)[0].op, Some(Op::Remove(_))), "no longer dedicated");
+    assert!(matches!(drain(&mut dedicated)[0].op, Some(Op::Remove(_))), "no longer dedicated");
 }
 
 #[test]
-fn whoever_serves_the_same_endpoints_is_told_how_many_they_are() {
-    let table = Table::new(1);
+fn publishes_live_slot_count() {
+    let table = EndpointTable::new(1);
     table.upsert(endpoint("p", 1));
     let last = |updates: &mut mpsc::Receiver<EndpointUpdate>| drain(updates).last().map(|update| update.live_slots);
     let (_a, mut to_a) = table.join(hello(0, ""));
@@ -138,8 +138,8 @@ fn whoever_serves_the_same_endpoints_is_told_how_many_they_are() {
     let (b, mut to_b) = table.join(hello(1, ""));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
     // An instance of its own shares nothing with them.
-    let (_own, mut to_own) = table.join(hello(0, "p"));
-    assert_eq!((last(&mut to_own), last(&mut to_a)), (Some(1), None));
+    let (_dedicated, mut to_dedicated) = table.join(hello(0, "p"));
+    assert_eq!((last(&mut to_dedicated), last(&mut to_a)), (Some(1), None));
     table.upsert(endpoint("q", 1));
     assert_eq!((last(&mut to_a), last(&mut to_b)), (Some(2), Some(2)));
     // Who comes back takes nobody's part.
@@ -152,15 +152,15 @@ fn whoever_serves_the_same_endpoints_is_told_how_many_they_are() {
 }
 
 #[test]
-fn a_session_that_does_not_read_is_ended_and_a_second_session_of_a_slot_ends_the_first() {
-    let table = Table::new(1);
+fn closes_replaced_and_stalled_sessions() {
+    let table = EndpointTable::new(1);
     let (_, first) = table.join(hello(0, ""));
     let (id, second) = table.join(hello(0, ""));
     assert!(first.is_closed());
-    for generation in 0..SESSION_QUEUE as u64 + 1 {
+    for generation in 0..SESSION_QUEUE_LEN as u64 + 1 {
         table.upsert(endpoint("p", generation));
     }
     assert!(second.is_closed());
-    table.acknowledge(id, status("p", SESSION_QUEUE as u64, Phase::Healthy));
+    table.acknowledge(id, status("p", SESSION_QUEUE_LEN as u64, Phase::Healthy));
     assert!(table.slots().values().all(|slot| !slot.live));
 }

@@ -31,19 +31,19 @@ impl ClientIds {
     ///
     /// `work` keeps `CAP_DAC_OVERRIDE`, which the peer cannot see, so the mode of the app's socket does not matter.
     pub(crate) fn run<T>(self, work: impl FnOnce() -> T) -> Result<T> {
-        let (uid, gid, held) = (geteuid(), getegid(), capabilities(None)?);
+        let (uid, gid, caps) = (geteuid(), getegid(), capabilities(None)?);
         if (uid.as_raw(), gid.as_raw()) == (self.uid, self.gid) {
             return Ok(work());
         }
-        let outcome = self.assume(held).map(|()| work());
+        let outcome = self.assume(caps).map(|()| work());
         // The real and saved uid are unchanged, which permits the way back.
         set_thread_res_uid(None, uid, None)?;
-        set_capabilities(None, held)?;
+        set_capabilities(None, caps)?;
         set_thread_res_gid(None, gid, None)?;
         outcome
     }
 
-    fn assume(self, held: CapabilitySets) -> Result<()> {
+    fn assume(self, caps: CapabilitySets) -> Result<()> {
         // To the kernel, -1 means "unchanged".
         if self.uid == u32::MAX || self.gid == u32::MAX {
             return Err(Errno::INVAL);
@@ -54,7 +54,7 @@ impl ClientIds {
         }
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
-        set_capabilities(None, CapabilitySets { effective: held.permitted & CapabilitySet::DAC_OVERRIDE, ..held })
+        set_capabilities(None, CapabilitySets { effective: caps.permitted & CapabilitySet::DAC_OVERRIDE, ..caps })
     }
 }
 

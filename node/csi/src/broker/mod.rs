@@ -24,7 +24,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
 use nova_daemon::socket_in;
-use nova_proto::broker::{Question, Refusal, What};
+use nova_proto::broker::{BrokerRequest, BrokerError, BrokerOperation};
 use nova_proto::ids::PodUid;
 
 pub use self::client_ids::ClientIds;
@@ -54,42 +54,42 @@ impl Broker {
     ///
     /// # Errors
     /// Why there is nothing.
-    pub fn answer(&self, question: &Question) -> Result<OwnedFd, Refusal> {
-        let Question { what, pod, file } = question;
+    pub fn handle(&self, request: &BrokerRequest) -> Result<OwnedFd, BrokerError> {
+        let BrokerRequest { operation, pod, file } = request;
         // What is not to be dialled is for `find_in` to say.
-        if *what == What::Listen && !file.is_to_call() {
-            return Err(Refusal::Forbidden);
+        if *operation == BrokerOperation::Listen && !file.is_egress() {
+            return Err(BrokerError::Forbidden);
         }
-        let folder = socket_in::folder(&self.root, pod)?;
-        if !socket_in::is_carrier(folder.as_fd()) {
-            return Err(Refusal::NotOurs);
+        let dir = socket_in::open_dir(&self.root, pod)?;
+        if !socket_in::is_csi_volume(dir.as_fd()) {
+            return Err(BrokerError::UnmanagedDir);
         }
-        match what {
-            What::Dial => {
-                let found = socket_in::find_in(folder.as_fd(), file)?;
+        match operation {
+            BrokerOperation::Dial => {
+                let socket_fd = socket_in::find_in(dir.as_fd(), file)?;
                 // An app may rename what is in its folder. Who calls it would call out in its name, and come back in, and so on.
-                if self.listeners.has_made(pod, found.as_fd()) {
-                    return Err(Refusal::NotASocket);
+                if self.listeners.is_broker_socket(pod, socket_fd.as_fd()) {
+                    return Err(BrokerError::NotASocket);
                 }
-                self.client.run(|| socket_in::connect_to(found.as_fd())).unwrap_or_else(|error| {
+                self.client.run(|| socket_in::connect_to(socket_fd.as_fd())).unwrap_or_else(|error| {
                     tracing::warn!(%error, "failed to switch to --client-uid and --client-gid");
-                    Err(Refusal::Failed)
+                    Err(BrokerError::Failed)
                 })
             }
-            What::Listen => self.listeners.give(folder.as_fd(), pod, file),
+            BrokerOperation::Listen => self.listeners.get_or_bind(dir.as_fd(), pod, file),
         }
     }
 
     /// Lets go of the sockets of a pod. To be called before its folder is unmounted, which they keep busy.
-    pub fn forget(&self, pod: &PodUid) {
-        self.listeners.forget(pod);
+    pub fn release_pod(&self, pod: &PodUid) {
+        self.listeners.release_pod(pod);
     }
 
-    fn may_ask(&self, uid: u32) -> bool {
+    fn is_authorized(&self, uid: u32) -> bool {
         self.supervisors.contains(&uid)
     }
 
-    fn tidy(&self) {
-        self.listeners.tidy(&self.root);
+    fn prune(&self) {
+        self.listeners.prune(&self.root);
     }
 }

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::peer;
-use nova_daemon::pressure::Pressure;
+use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::sys::Socket;
 use nova_daemon::unix::UnixListener;
-use nova_proto::broker::{MAX_QUESTION, Question, Refusal, encode_answer};
+use nova_proto::broker::{MAX_REQUEST_LEN, BrokerRequest, BrokerError, encode_response};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -25,11 +25,11 @@ use tokio::time::{interval, timeout};
 use super::{Broker, BrokerSocket};
 
 /// Most connections at a time.
-const PLACES: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// How long a question may take to come.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often sockets are looked for that nobody wants any more.
-const TIDY: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Answers supervisors, until it is dropped.
 ///
@@ -37,76 +37,76 @@ const TIDY: Duration = Duration::from_secs(5);
 /// When the socket cannot be used on this runtime.
 pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()> {
     let listener = UnixListener::new(socket.socket.as_fd().try_clone_to_owned()?.into())?;
-    let mut trouble = Pressure::default().accept_loop();
-    let mut places = Places::default();
-    let mut tidy = interval(TIDY);
+    let mut accept_loop = AcceptPressure::default().accept_loop();
+    let mut pending = PendingConnections::default();
+    let mut prune_timer = interval(PRUNE_INTERVAL);
     loop {
         tokio::select! {
-            caller = trouble.next("supervisors", || listener.accept_socket()) => {
+            client = accept_loop.next("supervisors", || listener.accept_socket()) => {
                 let broker = Arc::clone(&broker);
-                places.take(async move {
+                pending.spawn(async move {
                     // One that hangs up, or says nothing, needs no answer.
-                    let _ = timeout(PATIENCE, converse(&broker, caller)).await;
+                    let _ = timeout(REQUEST_TIMEOUT, handle_connection(&broker, client)).await;
                 });
                 // Those that have asked are answered before more come in. Else a crowd would take each other's places.
                 yield_now().await;
             }
-            _ = tidy.tick() => broker.tidy(),
+            _ = prune_timer.tick() => broker.prune(),
         }
     }
 }
 
 /// Connections whose question has not come, in the order in which they came.
 #[derive(Default)]
-struct Places {
+struct PendingConnections {
     tasks: JoinSet<()>,
-    taken: VecDeque<AbortHandle>,
+    queue: VecDeque<AbortHandle>,
 }
 
-impl Places {
-    fn take(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+impl PendingConnections {
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}
-        self.taken.retain(|task| !task.is_finished());
-        if self.taken.len() >= PLACES
-            && let Some(longest) = self.taken.pop_front()
+        self.queue.retain(|task| !task.is_finished());
+        if self.queue.len() >= MAX_CONNECTIONS
+            && let Some(oldest) = self.queue.pop_front()
         {
-            longest.abort();
+            oldest.abort();
         }
-        self.taken.push_back(self.tasks.spawn(task));
+        self.queue.push_back(self.tasks.spawn(task));
     }
 }
 
-async fn converse(broker: &Broker, caller: Socket) -> io::Result<()> {
-    let uid = peer::uid(&caller)?;
-    let caller = caller.register()?;
-    let question = receive(&caller).await?;
-    let answer = if broker.may_ask(uid) {
-        Question::decode(&question).map_err(|_| Refusal::Forbidden).and_then(|question| broker.answer(&question))
+async fn handle_connection(broker: &Broker, client: Socket) -> io::Result<()> {
+    let uid = peer::uid(&client)?;
+    let client = client.register()?;
+    let request = read_request(&client).await?;
+    let response = if broker.is_authorized(uid) {
+        BrokerRequest::decode(&request).map_err(|_| BrokerError::Forbidden).and_then(|request| broker.handle(&request))
     } else {
         tracing::debug!(uid, "somebody asks who is no supervisor");
-        Err(Refusal::Forbidden)
+        Err(BrokerError::Forbidden)
     };
     // Our copy may be the last one, if the supervisor has given up.
-    reply(caller.get_ref(), &answer.map(Socket::from))
+    send_response(client.get_ref(), &response.map(Socket::from))
 }
 
-async fn receive(caller: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
+async fn read_request(client: &AsyncFd<Socket>) -> io::Result<Vec<u8>> {
     // One byte more than a question may have, so that a longer one is seen.
-    let mut question = vec![0; MAX_QUESTION + 1];
-    let length = caller.async_io(Interest::READABLE, |caller| caller.recv(&mut question)).await?;
-    question.truncate(length);
-    if question.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(question) }
+    let mut request = vec![0; MAX_REQUEST_LEN + 1];
+    let length = client.async_io(Interest::READABLE, |client| client.recv(&mut request)).await?;
+    request.truncate(length);
+    if request.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(request) }
 }
 
-fn reply(caller: &Socket, answer: &Result<Socket, Refusal>) -> io::Result<()> {
-    let message = encode_answer(answer.as_ref().err().map_or(Ok(()), |refusal| Err(*refusal)));
-    let given: Vec<_> = answer.iter().map(AsFd::as_fd).collect();
+fn send_response(client: &Socket, response: &Result<Socket, BrokerError>) -> io::Result<()> {
+    let message = encode_response(response.as_ref().err().map_or(Ok(()), |error| Err(*error)));
+    let fds: Vec<_> = response.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if !given.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(&given));
+    if !fds.is_empty() {
+        control.push(SendAncillaryMessage::ScmRights(&fds));
     }
     // The first message on a socket always has room.
-    sendmsg(caller, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(client, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())
 }

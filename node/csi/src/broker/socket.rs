@@ -26,38 +26,38 @@ impl BrokerSocket {
     /// # Errors
     /// When something else than a socket is there, and those of the kernel.
     pub fn bind(path: &Path, group: Option<u32>) -> io::Result<Self> {
-        if fs::symlink_metadata(path).is_ok_and(|there| !there.file_type().is_socket()) {
-            let text = format!("{} is there and is not a socket; remove it, or choose another path", path.display());
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
+        if fs::symlink_metadata(path).is_ok_and(|meta| !meta.file_type().is_socket()) {
+            let message = format!("{} is there and is not a socket; remove it, or choose another path", path.display());
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
         // Bound under another name first: by the time a supervisor finds it, its mode is set and it listens.
-        let mut early = path.as_os_str().to_owned();
-        early.push(format!(".{}", std::process::id()));
-        let early = PathBuf::from(early);
-        let _ = fs::remove_file(&early);
-        let placed = place(&early, path, group);
-        let (socket, inode) = placed.map_err(|error| {
-            let _ = fs::remove_file(&early);
+        let mut temp_path = path.as_os_str().to_owned();
+        temp_path.push(format!(".{}", std::process::id()));
+        let temp_path = PathBuf::from(temp_path);
+        let _ = fs::remove_file(&temp_path);
+        let bound = bind_and_rename(&temp_path, path, group);
+        let (socket, inode) = bound.map_err(|error| {
+            let _ = fs::remove_file(&temp_path);
             io::Error::new(error.kind(), format!("cannot listen on {}: {error}", path.display()))
         })?;
         Ok(Self { socket: socket.into(), path: path.to_owned(), inode })
     }
 }
 
-fn place(early: &Path, path: &Path, group: Option<u32>) -> io::Result<(OwnedFd, (u64, u64))> {
+fn bind_and_rename(temp_path: &Path, path: &Path, group: Option<u32>) -> io::Result<(OwnedFd, (u64, u64))> {
     let socket = unix_socket(SocketType::SEQPACKET)?;
-    bind(&socket, &SocketAddrUnix::new(early)?)?;
-    lchown(early, None, group)?;
-    fs::set_permissions(early, Permissions::from_mode(0o660))?;
+    bind(&socket, &SocketAddrUnix::new(temp_path)?)?;
+    lchown(temp_path, None, group)?;
+    fs::set_permissions(temp_path, Permissions::from_mode(0o660))?;
     listen(&socket, BACKLOG)?;
-    let made = fs::symlink_metadata(early)?;
-    fs::rename(early, path)?;
-    Ok((socket, (made.dev(), made.ino())))
+    let meta = fs::symlink_metadata(temp_path)?;
+    fs::rename(temp_path, path)?;
+    Ok((socket, (meta.dev(), meta.ino())))
 }
 
 impl Drop for BrokerSocket {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|there| (there.dev(), there.ino()) == self.inode) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|meta| (meta.dev(), meta.ino()) == self.inode) {
             let _ = fs::remove_file(&self.path);
         }
     }

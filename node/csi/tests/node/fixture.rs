@@ -10,7 +10,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
-use nova_testkit::{PATIENCE, until};
+use nova_testkit::{TIMEOUT, wait_until};
 use nova_uds_csi::wire::csi::node_client::NodeClient;
 use nova_uds_csi::wire::csi::volume_capability::access_mode::Mode;
 use nova_uds_csi::wire::csi::volume_capability::{AccessMode, AccessType, MountVolume};
@@ -20,34 +20,34 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) const DRIVER: &str = "csi.aether.io";
-pub(crate) const A: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
-pub(crate) const B: &str = "1d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
-pub(crate) const C: &str = "2d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
-pub(crate) const GROUP: &str = "65532";
+pub(crate) const POD_A: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const POD_B: &str = "1d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const POD_C: &str = "2d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
+pub(crate) const FS_GROUP: &str = "65532";
 
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     dir: TempDir,
-    program: Option<Child>,
+    child: Option<Child>,
 }
 
 /// A row of the mount table.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Row {
-    pub(crate) place: PathBuf,
+pub(crate) struct MountEntry {
+    pub(crate) mount_point: PathBuf,
     pub(crate) flags: String,
-    pub(crate) kind: String,
+    pub(crate) fs_type: String,
     pub(crate) options: String,
 }
 
-impl Node {
+impl TestNode {
     /// Where the program does not run yet.
-    pub(crate) fn empty() -> Self {
-        Self { dir: tempfile::Builder::new().prefix("csi").tempdir().expect("a folder"), program: None }
+    pub(crate) fn stopped() -> Self {
+        Self { dir: tempfile::Builder::new().prefix("csi").tempdir().expect("a folder"), child: None }
     }
 
     pub(crate) fn start() -> Self {
-        let mut node = Self::empty();
-        node.run();
+        let mut node = Self::stopped();
+        node.start_driver();
         node
     }
 
@@ -58,22 +58,22 @@ impl Node {
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).expect("namespaces");
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
-        let mut node = Self::empty();
+        let mut node = Self::stopped();
         // With it all mounts below it go.
         mount(Some("node"), node.dir.path(), Some("tmpfs"), MsFlags::empty(), none).expect("mounted");
-        node.run();
+        node.start_driver();
         node
     }
 
     /// Starts the program, and waits until a kubelet can find it.
-    pub(crate) fn run(&mut self) {
+    pub(crate) fn start_driver(&mut self) {
         self.spawn();
-        until("the driver can be found", || UnixStream::connect(self.registration()).is_ok());
+        wait_until("the driver can be found", || UnixStream::connect(self.registration_socket()).is_ok());
     }
 
     pub(crate) fn spawn(&mut self) {
         let log = OpenOptions::new().create(true).append(true).open(self.path("log")).expect("a log");
-        self.program = Some(self.command().stderr(log).spawn().expect("it starts"));
+        self.child = Some(self.command().stderr(log).spawn().expect("it starts"));
     }
 
     /// The program, with the options of this node.
@@ -85,18 +85,18 @@ impl Node {
     }
 
     /// Starts the program where only a few files may be open at first.
-    pub(crate) fn run_with_few_files(&mut self) {
-        let program = self.command();
+    pub(crate) fn start_with_low_fd_limit(&mut self) {
+        let driver = self.command();
         let mut shell = Command::new("sh");
-        shell.args(["-c", "ulimit -S -n 64 && exec \"$0\" \"$@\""]).arg(program.get_program()).args(program.get_args());
-        self.program = Some(shell.spawn().expect("it starts"));
-        until("the driver can be found", || UnixStream::connect(self.registration()).is_ok());
+        shell.args(["-c", "ulimit -S -n 64 && exec \"$0\" \"$@\""]).arg(driver.get_program()).args(driver.get_args());
+        self.child = Some(shell.spawn().expect("it starts"));
+        wait_until("the driver can be found", || UnixStream::connect(self.registration_socket()).is_ok());
     }
 
     /// How many files the program may open, and how many it could be allowed.
-    pub(crate) fn most_files(&self) -> (String, String) {
-        let program = self.program.as_ref().expect("it runs");
-        let limits = fs::read_to_string(format!("/proc/{}/limits", program.id())).expect("limits");
+    pub(crate) fn fd_limits(&self) -> (String, String) {
+        let child = self.child.as_ref().expect("it runs");
+        let limits = fs::read_to_string(format!("/proc/{}/limits", child.id())).expect("limits");
         let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("one of them");
         let mut numbers = files.split_whitespace().map(str::to_owned);
         (numbers.next().expect("the soft one"), numbers.next().expect("the hard one"))
@@ -107,22 +107,22 @@ impl Node {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let program = self.program.as_ref().expect("it runs");
-        kill(Pid::from_raw(program.id().try_into().expect("a pid")), signal).expect("it runs");
+        let child = self.child.as_ref().expect("it runs");
+        kill(Pid::from_raw(child.id().try_into().expect("a pid")), signal).expect("it runs");
     }
 
     /// Waits for the end of the program. Meanwhile the connections of this test can say goodbye.
-    pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let mut program = self.program.take().expect("it runs");
-        let ended = async {
+    pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
+        let mut child = self.child.take().expect("it runs");
+        let exit = async {
             loop {
-                if let Some(status) = program.try_wait().expect("a child") {
+                if let Some(status) = child.try_wait().expect("a child") {
                     return status;
                 }
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(PATIENCE, ended).await.expect("the driver ends")
+        timeout(TIMEOUT, exit).await.expect("the driver ends")
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -130,26 +130,26 @@ impl Node {
     }
 
     /// The driver's socket.
-    pub(crate) fn calls(&self) -> PathBuf {
+    pub(crate) fn csi_socket(&self) -> PathBuf {
         self.path("k/plugins").join(DRIVER).join("csi.sock")
     }
 
     /// The socket by which a kubelet finds the driver.
-    pub(crate) fn registration(&self) -> PathBuf {
+    pub(crate) fn registration_socket(&self) -> PathBuf {
         self.path("k/plugins_registry").join(format!("{DRIVER}-reg.sock"))
     }
 
     /// What the program has said.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.path("log")).expect("a log")
     }
 
-    pub(crate) async fn driver(&self) -> NodeClient<Channel> {
-        NodeClient::new(connect(&self.calls()).await)
+    pub(crate) async fn node_client(&self) -> NodeClient<Channel> {
+        NodeClient::new(connect(&self.csi_socket()).await)
     }
 
     /// The folder of a pod, as the supervisor finds it.
-    pub(crate) fn folder(&self, pod: &str) -> PathBuf {
+    pub(crate) fn pod_dir(&self, pod: &str) -> PathBuf {
         self.path("uds").join(pod)
     }
 
@@ -183,33 +183,33 @@ impl Node {
         }
     }
 
-    pub(crate) fn removal(&self, pod: &str, volume: &str) -> NodeUnpublishVolumeRequest {
+    pub(crate) fn unpublish_request(&self, pod: &str, volume: &str) -> NodeUnpublishVolumeRequest {
         let target_path = self.target(pod, volume).display().to_string();
         NodeUnpublishVolumeRequest { volume_id: format!("../../{pod}-{volume}"), target_path }
     }
 
     /// What is mounted on the node, without the node's own file system.
-    pub(crate) fn mounted(&self) -> Vec<Row> {
+    pub(crate) fn mounts(&self) -> Vec<MountEntry> {
         let table = fs::read_to_string("/proc/thread-self/mountinfo").expect("a mount table");
-        let rows = table.lines().map(|line| {
+        let entries = table.lines().map(|line| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let system = fields.iter().position(|field| *field == "-").expect("a file system");
-            Row {
-                place: fields[4].into(),
+            let separator = fields.iter().position(|field| *field == "-").expect("a file system");
+            MountEntry {
+                mount_point: fields[4].into(),
                 flags: fields[5].to_owned(),
-                kind: fields[system + 1].to_owned(),
-                options: fields[system + 3].to_owned(),
+                fs_type: fields[separator + 1].to_owned(),
+                options: fields[separator + 3].to_owned(),
             }
         });
-        rows.filter(|row| row.place != self.dir.path() && row.place.starts_with(self.dir.path())).collect()
+        entries.filter(|entry| entry.mount_point != self.dir.path() && entry.mount_point.starts_with(self.dir.path())).collect()
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
-        if let Some(mut program) = self.program.take() {
-            let _ = program.kill();
-            let _ = program.wait();
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
         }
         let _ = umount2(self.dir.path(), MntFlags::MNT_DETACH);
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use nova_testkit::{PATIENCE, until};
+use nova_testkit::{TIMEOUT, wait_until};
 use nova_uds_csi::wire::csi::identity_client::IdentityClient;
 use nova_uds_csi::wire::csi::node_client::NodeClient;
 use nova_uds_csi::wire::csi::node_service_capability::{Rpc, Type, rpc};
@@ -22,53 +22,53 @@ use tokio::time::sleep;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request};
 
-use super::fixture::{DRIVER, Node, connect};
+use super::fixture::{DRIVER, TestNode, connect};
 
 #[tokio::test]
-async fn a_kubelet_finds_the_driver_and_finds_it_again_when_it_restarts() {
-    let node = Node::start();
-    let ask = |option: &str| node.command().arg(option).output().expect("it runs");
-    let metrics = || String::from_utf8(ask("--metrics").stdout).expect("text");
+async fn registers_again_after_kubelet_restart() {
+    let node = TestNode::start();
+    let run = |option: &str| node.command().arg(option).output().expect("it runs");
+    let metrics = || String::from_utf8(run("--metrics").stdout).expect("text");
     assert!(metrics().contains("\nnova_csi_registered 0\n"), "{}", metrics());
     for _ in 0..2 {
-        let mut registration = RegistrationClient::new(connect(&node.registration()).await);
+        let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
         let info = registration.get_info(InfoRequest {}).await.expect("an answer").into_inner();
         assert_eq!((info.r#type.as_str(), info.name.as_str()), ("CSIPlugin", DRIVER));
-        assert_eq!((Path::new(&info.endpoint), info.supported_versions), (&*node.calls(), vec!["1.0.0".to_owned()]));
+        assert_eq!((Path::new(&info.endpoint), info.supported_versions), (&*node.csi_socket(), vec!["1.0.0".to_owned()]));
         let mut driver = NodeClient::new(connect(Path::new(&info.endpoint)).await);
-        let told = driver.node_get_info(NodeGetInfoRequest {}).await.expect("an answer").into_inner();
-        assert_eq!(told.node_id, "node-1");
-        let taken = RegistrationStatus { plugin_registered: true, error: String::new() };
-        registration.notify_registration_status(taken).await.expect("an answer");
+        let node_info = driver.node_get_info(NodeGetInfoRequest {}).await.expect("an answer").into_inner();
+        assert_eq!(node_info.node_id, "node-1");
+        let registered = RegistrationStatus { plugin_registered: true, error: String::new() };
+        registration.notify_registration_status(registered).await.expect("an answer");
     }
     assert!(metrics().contains("\nnova_csi_registered 1\n"), "{}", metrics());
     assert!(metrics().contains("nova_csi_calls_total{call=\"publish\",code=\"Ok\"} 0\n"), "{}", metrics());
-    assert!(ask("--probe").status.success());
+    assert!(run("--probe").status.success());
     node.signal(Signal::SIGSTOP);
     let mut probe = node.command().arg("--probe").spawn().expect("it runs");
     sleep(Duration::from_secs(1)).await;
-    let ended = probe.try_wait().expect("a child");
+    let status = probe.try_wait().expect("a child");
     let _ = probe.kill();
     let _ = probe.wait();
     node.signal(Signal::SIGCONT);
-    assert!(!ended.is_some_and(|ended| ended.success()), "a driver that hangs does not answer");
+    assert!(!status.is_some_and(|status| status.success()), "a driver that hangs does not answer");
 }
 
 #[tokio::test]
-async fn the_driver_says_what_it_is_and_can_do_nothing_else() {
-    let node = Node::start();
-    let channel = connect(&node.calls()).await;
+async fn reports_identity_and_capabilities() {
+    let node = TestNode::start();
+    let channel = connect(&node.csi_socket()).await;
     let mut identity = IdentityClient::new(channel.clone());
     let info = identity.get_plugin_info(GetPluginInfoRequest {}).await.expect("an answer").into_inner();
     assert_eq!((info.name.as_str(), info.vendor_version.as_str()), (DRIVER, env!("CARGO_PKG_VERSION")));
     identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {}).await.expect("an answer");
     identity.probe(ProbeRequest {}).await.expect("an answer");
     let mut driver = NodeClient::new(channel.clone());
-    let can = driver.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.expect("an answer").into_inner();
-    let can: Vec<_> = can.capabilities.into_iter().map(|capability| capability.r#type).collect();
-    assert_eq!(can, [Some(Type::Rpc(Rpc { r#type: rpc::Type::VolumeMountGroup.into() }))]);
+    let capabilities = driver.node_get_capabilities(NodeGetCapabilitiesRequest {}).await.expect("an answer").into_inner();
+    let capabilities: Vec<_> = capabilities.capabilities.into_iter().map(|capability| capability.r#type).collect();
+    assert_eq!(capabilities, [Some(Type::Rpc(Rpc { r#type: rpc::Type::VolumeMountGroup.into() }))]);
     let mut grpc = tonic::client::Grpc::new(channel);
-    for call in [
+    for method in [
         "/csi.v1.Node/NodeStageVolume",
         "/csi.v1.Node/NodeUnstageVolume",
         "/csi.v1.Node/NodeGetVolumeStats",
@@ -77,114 +77,114 @@ async fn the_driver_says_what_it_is_and_can_do_nothing_else() {
     ] {
         grpc.ready().await.expect("connected");
         let codec = tonic_prost::ProstCodec::<NodeGetInfoRequest, NodeGetInfoResponse>::default();
-        let answer = grpc.unary(Request::new(NodeGetInfoRequest {}), PathAndQuery::from_static(call), codec).await;
-        assert_eq!(answer.expect_err(call).code(), Code::Unimplemented, "{call}");
+        let response = grpc.unary(Request::new(NodeGetInfoRequest {}), PathAndQuery::from_static(method), codec).await;
+        assert_eq!(response.expect_err(method).code(), Code::Unimplemented, "{method}");
     }
 }
 
 #[test]
-fn sockets_of_many_pods_are_no_more_than_the_driver_may_open() {
-    let mut node = Node::empty();
-    node.run_with_few_files();
-    let (now, most) = node.most_files();
-    assert_eq!(now, most);
+fn raises_fd_limit() {
+    let mut node = TestNode::stopped();
+    node.start_with_low_fd_limit();
+    let (soft, hard) = node.fd_limits();
+    assert_eq!(soft, hard);
 }
 
 #[tokio::test]
-async fn the_driver_answers_before_it_can_be_found_and_until_it_cannot_be_found() {
-    let mut node = Node::empty();
-    let (calls, registration) = (node.calls(), node.registration());
+async fn serves_whenever_discoverable() {
+    let mut node = TestNode::stopped();
+    let (csi_socket, registration) = (node.csi_socket(), node.registration_socket());
     node.spawn();
-    until("the driver can be found", || {
-        let is_found = registration.exists();
-        let answers = UnixStream::connect(&calls).is_ok();
-        assert!(answers || !is_found, "found before it answers");
-        is_found
+    wait_until("the driver can be found", || {
+        let discoverable = registration.exists();
+        let serving = UnixStream::connect(&csi_socket).is_ok();
+        assert!(serving || !discoverable, "found before it answers");
+        discoverable
     });
     node.terminate();
-    until("the driver has gone", || {
-        let is_there = calls.exists();
-        assert!(is_there || !registration.exists(), "still found, and it does not answer");
-        !is_there
+    wait_until("the driver has gone", || {
+        let exists = csi_socket.exists();
+        assert!(exists || !registration.exists(), "still found, and it does not answer");
+        !exists
     });
-    assert!(node.ended().await.success(), "{}", node.said());
+    assert!(node.wait_for_exit().await.success(), "{}", node.log());
     assert!(!node.command().arg("--probe").status().expect("it runs").success());
 }
 
 #[tokio::test]
-async fn a_driver_that_the_kubelet_refuses_says_why_serves_on_and_can_be_found_again() {
-    let node = Node::start();
+async fn retries_rejected_registration() {
+    let node = TestNode::start();
     let ready = || {
         let output = node.command().arg("--ready").output().expect("it runs");
         (output.status.success(), String::from_utf8(output.stdout).expect("text"))
     };
     let socket = || {
-        let found = fs::symlink_metadata(node.registration()).ok()?;
-        UnixStream::connect(node.registration()).ok().map(|_| (found.ino(), found.ctime(), found.ctime_nsec()))
+        let metadata = fs::symlink_metadata(node.registration_socket()).ok()?;
+        UnixStream::connect(node.registration_socket()).ok().map(|_| (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
     };
-    let mut driver = node.driver().await;
-    let mut registration = RegistrationClient::new(connect(&node.registration()).await);
+    let mut driver = node.node_client().await;
+    let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
     registration.get_info(InfoRequest {}).await.expect("an answer");
     let first = socket();
-    let refused = RegistrationStatus { plugin_registered: false, error: "no API server".to_owned() };
-    registration.notify_registration_status(refused).await.expect("an answer");
+    let rejected = RegistrationStatus { plugin_registered: false, error: "no API server".to_owned() };
+    registration.notify_registration_status(rejected).await.expect("an answer");
     assert_eq!(ready(), (false, "the kubelet refuses the driver: no API server\n".to_owned()));
-    assert!(node.said().contains("no API server"), "{}", node.said());
+    assert!(node.log().contains("no API server"), "{}", node.log());
     // A kubelet asks nothing more on a socket where it was answered.
-    until("there is another socket", || socket().is_some_and(|now| Some(now) != first));
+    wait_until("there is another socket", || socket().is_some_and(|current| Some(current) != first));
     driver.node_get_info(NodeGetInfoRequest {}).await.expect("the same driver");
-    let mut registration = RegistrationClient::new(connect(&node.registration()).await);
-    let taken = RegistrationStatus { plugin_registered: true, error: String::new() };
-    registration.notify_registration_status(taken).await.expect("an answer");
+    let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
+    let registered = RegistrationStatus { plugin_registered: true, error: String::new() };
+    registration.notify_registration_status(registered).await.expect("an answer");
     assert_eq!(ready(), (true, String::new()));
 }
 
 #[tokio::test]
-async fn a_second_driver_ends_and_takes_nothing_from_the_first() {
-    let node = Node::start();
+async fn second_driver_exits_harmlessly() {
+    let node = TestNode::start();
     let second = node.command().output().expect("it runs");
-    let said = String::from_utf8_lossy(&second.stderr);
-    assert!(!second.status.success() && said.contains("another daemon already answers"), "{said}");
-    node.driver().await.node_get_info(NodeGetInfoRequest {}).await.expect("the first one answers");
-    connect(&node.registration()).await;
+    let stderr = String::from_utf8_lossy(&second.stderr);
+    assert!(!second.status.success() && stderr.contains("another daemon already answers"), "{stderr}");
+    node.node_client().await.node_get_info(NodeGetInfoRequest {}).await.expect("the first one answers");
+    connect(&node.registration_socket()).await;
 }
 
 #[tokio::test]
-async fn sockets_that_were_left_are_replaced_and_nothing_else_is() {
-    let mut node = Node::empty();
-    for path in [node.calls(), node.registration()] {
+async fn replaces_only_stale_sockets() {
+    let mut node = TestNode::stopped();
+    for path in [node.csi_socket(), node.registration_socket()] {
         fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         drop(UnixListener::bind(&path).expect("bound"));
         // A program that another test has just started may still hold it.
-        until("nobody answers there", || UnixStream::connect(&path).is_err());
+        wait_until("nobody answers there", || UnixStream::connect(&path).is_err());
         assert!(path.exists());
     }
-    node.run();
+    node.start_driver();
     node.terminate();
-    assert!(node.ended().await.success(), "{}", node.said());
-    fs::write(node.registration(), "mine").expect("written");
-    let refused = node.command().output().expect("it runs");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("something else than a socket is there"), "{said}");
-    assert_eq!(fs::read_to_string(node.registration()).expect("still there"), "mine");
-    assert!(!node.calls().exists());
+    assert!(node.wait_for_exit().await.success(), "{}", node.log());
+    fs::write(node.registration_socket(), "mine").expect("written");
+    let output = node.command().output().expect("it runs");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains("something else than a socket is there"), "{stderr}");
+    assert_eq!(fs::read_to_string(node.registration_socket()).expect("still there"), "mine");
+    assert!(!node.csi_socket().exists());
 }
 
 /// A kubelet that looks for drivers names the path of the socket there, which is no host.
 #[test]
-fn kubelets_may_name_a_host_a_path_or_none() {
-    let node = Node::start();
-    let socket = node.calls().display().to_string();
-    assert_eq!(first_answer(&node, Some("localhost")), HEADERS);
-    assert_eq!(first_answer(&node, None), HEADERS);
-    assert_eq!(first_answer(&node, Some(&socket)), HEADERS);
+fn accepts_any_authority() {
+    let node = TestNode::start();
+    let socket = node.csi_socket().display().to_string();
+    assert_eq!(first_response_frame(&node, Some("localhost")), HEADERS);
+    assert_eq!(first_response_frame(&node, None), HEADERS);
+    assert_eq!(first_response_frame(&node, Some(&socket)), HEADERS);
 }
 
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 
 /// The kind of the frame that answers a call with this `:authority`. No client would write all of them.
-fn first_answer(node: &Node, authority: Option<&str>) -> u8 {
+fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
     let mut fields = vec![
         (":method", "POST"),
         (":scheme", "http"),
@@ -195,35 +195,35 @@ fn first_answer(node: &Node, authority: Option<&str>) -> u8 {
     fields.extend(authority.map(|authority| (":authority", authority)));
     // Those with a colon come first.
     fields.sort_by_key(|(name, _)| !name.starts_with(':'));
-    let mut head = Vec::new();
+    let mut block = Vec::new();
     for (name, value) in fields {
         // Literally, and not to be remembered.
-        head.push(0);
+        block.push(0);
         for text in [name, value] {
-            head.push(u8::try_from(text.len()).ok().filter(|length| *length < 127).expect("a short text"));
-            head.extend_from_slice(text.as_bytes());
+            block.push(u8::try_from(text.len()).ok().filter(|length| *length < 127).expect("a short text"));
+            block.extend_from_slice(text.as_bytes());
         }
     }
     let frame = |kind: u8, flags: u8, stream: u8, body: &[u8]| {
         let length = u8::try_from(body.len()).expect("a short frame");
         [&[0, 0, length, kind, flags, 0, 0, 0, stream][..], body].concat()
     };
-    let mut connection = UnixStream::connect(node.calls()).expect("connected");
-    connection.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    let call = [
+    let mut connection = UnixStream::connect(node.csi_socket()).expect("connected");
+    connection.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let request = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         frame(4, 0, 0, &[]),
-        frame(HEADERS, 4, 1, &head),
+        frame(HEADERS, 4, 1, &block),
         frame(0, 1, 1, &[0; 5]),
     ];
-    connection.write_all(&call.concat()).expect("written");
+    connection.write_all(&request.concat()).expect("written");
     loop {
-        let mut head = [0; 9];
-        connection.read_exact(&mut head).expect("a frame");
-        let mut body = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
+        let mut header = [0; 9];
+        connection.read_exact(&mut header).expect("a frame");
+        let mut body = vec![0; usize::from(header[1]) << 8 | usize::from(header[2])];
         connection.read_exact(&mut body).expect("a whole frame");
-        if head[8] == 1 && [HEADERS, RST_STREAM].contains(&head[3]) {
-            return head[3];
+        if header[8] == 1 && [HEADERS, RST_STREAM].contains(&header[3]) {
+            return header[3];
         }
     }
 }

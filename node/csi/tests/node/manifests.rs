@@ -9,18 +9,18 @@ use super::fixture::DRIVER;
 
 fn manifest(name: &str) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes").join(name);
-    rows::read(&std::fs::read_to_string(path).expect("committed"))
+    rows::parse(&std::fs::read_to_string(path).expect("committed"))
 }
 
-fn named<'v>(list: &'v Value, name: &str) -> &'v Value {
-    list.as_array().expect("a list").iter().find(|row| row["name"] == name).expect(name)
+fn find_by_name<'v>(list: &'v Value, name: &str) -> &'v Value {
+    list.as_array().expect("a list").iter().find(|item| item["name"] == name).expect(name)
 }
 
 #[test]
-fn the_kubelet_is_told_what_the_driver_needs() {
+fn csidriver_declares_requirements() {
     let driver = manifest("csidriver.yaml");
     assert_eq!((&driver["kind"], &driver["metadata"]["name"]), (&json!("CSIDriver"), &json!(DRIVER)));
-    let wanted = json!({
+    let expected = json!({
         "attachRequired": false,
         "podInfoOnMount": true,
         "fsGroupPolicy": "File",
@@ -29,15 +29,15 @@ fn the_kubelet_is_told_what_the_driver_needs() {
         "seLinuxMount": false,
         "storageCapacity": false,
     });
-    assert_eq!(driver["spec"], wanted);
+    assert_eq!(driver["spec"], expected);
 }
 
 #[test]
-fn the_driver_runs_on_each_node_and_has_no_access_to_the_api() {
-    let set = manifest("uds-csi.yaml");
-    assert_eq!(set["kind"], "DaemonSet");
-    assert_eq!(set["spec"]["updateStrategy"]["rollingUpdate"], json!({"maxSurge": 0, "maxUnavailable": 1}));
-    let pod = &set["spec"]["template"]["spec"];
+fn runs_on_every_node_without_api_access() {
+    let daemon_set = manifest("uds-csi.yaml");
+    assert_eq!(daemon_set["kind"], "DaemonSet");
+    assert_eq!(daemon_set["spec"]["updateStrategy"]["rollingUpdate"], json!({"maxSurge": 0, "maxUnavailable": 1}));
+    let pod = &daemon_set["spec"]["template"]["spec"];
     assert_eq!(pod["automountServiceAccountToken"], false);
     assert_eq!(pod["serviceAccountName"], Value::Null);
     assert_eq!(pod["priorityClassName"], "system-node-critical");
@@ -54,8 +54,8 @@ fn the_driver_runs_on_each_node_and_has_no_access_to_the_api() {
         ("plugin", "/var/lib/kubelet/plugins/csi.aether.io", Value::Null),
         ("registry", "/var/lib/kubelet/plugins_registry", Value::Null),
     ] {
-        let mount = named(&container["volumeMounts"], name);
+        let mount = find_by_name(&container["volumeMounts"], name);
         assert_eq!((&mount["mountPath"], &mount["mountPropagation"]), (&json!(path), &propagation), "{name}");
-        assert_eq!(named(&pod["volumes"], name)["hostPath"]["path"], path, "the same place inside and outside");
+        assert_eq!(find_by_name(&pod["volumes"], name)["hostPath"]["path"], path, "the same place inside and outside");
     }
 }

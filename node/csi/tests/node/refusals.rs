@@ -5,49 +5,49 @@ use std::process::Command;
 use nix::mount::{MsFlags, mount};
 use tonic::Code;
 
-use super::fixture::{A, GROUP, Node};
+use super::fixture::{POD_A, FS_GROUP, TestNode};
 
 #[tokio::test]
 #[ignore = "root: needs root"]
-async fn a_refused_volume_says_what_to_write_and_mounts_nothing() {
-    let node = Node::with_mounts();
-    let mut driver = node.driver().await;
-    let refused = driver.node_publish_volume(node.volume(A, "uds", "")).await.expect_err("no group");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("set `securityContext.fsGroup` in its spec"), "{refused}");
-    let mut readonly = node.volume(A, "uds", GROUP);
+async fn rejects_invalid_volume_with_remedy() {
+    let node = TestNode::with_mounts();
+    let mut driver = node.node_client().await;
+    let error = driver.node_publish_volume(node.volume(POD_A, "uds", "")).await.expect_err("no group");
+    assert_eq!(error.code(), Code::InvalidArgument);
+    assert!(error.message().contains("set `securityContext.fsGroup` in its spec"), "{error}");
+    let mut readonly = node.volume(POD_A, "uds", FS_GROUP);
     readonly.readonly = true;
-    let mut traversal = node.volume(A, "uds", GROUP);
+    let mut traversal = node.volume(POD_A, "uds", FS_GROUP);
     traversal.target_path = node.path("k/pods/../../uds").display().to_string();
     for request in [readonly, traversal] {
         assert_eq!(driver.node_publish_volume(request).await.expect_err("refused").code(), Code::InvalidArgument);
     }
-    assert!(node.mounted().is_empty() && !node.path("uds").exists(), "{:?}", node.mounted());
+    assert!(node.mounts().is_empty() && !node.path("uds").exists(), "{:?}", node.mounts());
 }
 
 #[tokio::test]
 #[ignore = "root: needs root"]
-async fn a_driver_whose_mounts_nobody_sees_says_so() {
-    let mut node = Node::with_mounts();
-    assert_eq!(node.said().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.said());
+async fn warns_without_mount_propagation() {
+    let mut node = TestNode::with_mounts();
+    assert_eq!(node.log().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.log());
     node.terminate();
-    node.ended().await;
+    node.wait_for_exit().await;
     let none = None::<&str>;
     mount(none, &node.path(""), none, MsFlags::MS_SHARED, none).expect("shared");
-    node.run();
-    assert_eq!(node.said().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.said());
+    node.start_driver();
+    assert_eq!(node.log().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.log());
 }
 
 #[test]
-fn folders_without_limits_are_refused_and_one_option_says_where_the_kubelet_is() {
-    let node = Node::empty();
+fn validates_command_line() {
+    let node = TestNode::stopped();
     for (option, value) in [("--size", "0"), ("--size", "2Gi"), ("--inodes", "7"), ("--driver", "a/b")] {
-        let refused = node.command().args([option, value]).output().expect("it runs");
-        assert_eq!(refused.status.code(), Some(2), "{option} {value}");
+        let output = node.command().args([option, value]).output().expect("it runs");
+        assert_eq!(output.status.code(), Some(2), "{option} {value}");
     }
     let mut program = Command::new(env!("CARGO_BIN_EXE_nova-uds-csi"));
-    let unnamed = program.output().expect("it runs");
-    assert!(String::from_utf8_lossy(&unnamed.stderr).contains("--node-id is missing"));
+    let no_node_id = program.output().expect("it runs");
+    assert!(String::from_utf8_lossy(&no_node_id.stderr).contains("--node-id is missing"));
     let help = String::from_utf8(program.arg("--help").output().expect("it runs").stdout).expect("text");
     assert_eq!(help.matches("--kubelet").count(), 1, "{help}");
 }

@@ -4,15 +4,15 @@ use std::process::Command;
 
 use nova_testkit::programs::installed;
 
-use super::fixture::Node;
+use super::fixture::TestNode;
 
 #[test]
 #[ignore = "interop: needs csi-sanity"]
-fn the_conformance_suite_finds_no_fault() {
+fn passes_csi_sanity() {
     let sanity = installed("csi-sanity");
-    let node = Node::start();
+    let node = TestNode::start();
     let output = Command::new(sanity)
-        .arg(format!("--csi.endpoint=unix://{}", node.calls().display()))
+        .arg(format!("--csi.endpoint=unix://{}", node.csi_socket().display()))
         .arg(format!("--csi.mountdir={}", node.path("mount").display()))
         .arg(format!("--csi.stagingdir={}", node.path("staging").display()))
         .args(["--ginkgo.no-color", "--ginkgo.focus=Identity Service|Node Service"])

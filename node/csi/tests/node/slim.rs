@@ -4,22 +4,22 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 /// Bytes that a node loads, of a program built for tests, which is three times as large as one for nodes.
-const LARGEST: u64 = 32 << 20;
+const MAX_LOADED_BYTES: u64 = 32 << 20;
 
 #[test]
-fn the_program_is_small() {
+fn binary_stays_small() {
     let loaded = loaded_bytes(&File::open(env!("CARGO_BIN_EXE_nova-uds-csi")).expect("the program"));
-    assert!((1 << 20..LARGEST).contains(&loaded), "{loaded} bytes");
+    assert!((1 << 20..MAX_LOADED_BYTES).contains(&loaded), "{loaded} bytes");
 }
 
 /// The sum of an ELF file's loadable segments. What only debuggers read is in none.
 fn loaded_bytes(program: &File) -> u64 {
-    let number = |at: u64, length: usize| {
+    let read_int = |offset: u64, length: usize| {
         let mut bytes = [0; 8];
-        program.read_exact_at(&mut bytes[..length], at).expect("an ELF file");
+        program.read_exact_at(&mut bytes[..length], offset).expect("an ELF file");
         u64::from_le_bytes(bytes)
     };
-    let (table, size, count) = (number(32, 8), number(54, 2), number(56, 2));
+    let (table, size, count) = (read_int(32, 8), read_int(54, 2), read_int(56, 2));
     let segments = (0..count).map(|segment| table + segment * size);
-    segments.filter(|segment| number(*segment, 4) == 1).map(|segment| number(segment + 32, 8)).sum()
+    segments.filter(|segment| read_int(*segment, 4) == 1).map(|segment| read_int(segment + 32, 8)).sum()
 }

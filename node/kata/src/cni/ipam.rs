@@ -7,69 +7,69 @@ use std::process::{Command, Stdio};
 
 use serde::Deserialize;
 
-use super::error::{Code, Failure};
+use super::error::{ErrorCode, CniError};
 
 /// An IPAM plugin, ready to be called.
-pub(super) struct Ipam<'a> {
+pub(super) struct IpamPlugin<'a> {
     program: PathBuf,
     configuration: &'a [u8],
 }
 
 /// What a plugin says when it fails.
 #[derive(Deserialize)]
-struct Reported {
+struct PluginError {
     code: u32,
     msg: String,
     #[serde(default)]
     details: String,
 }
 
-impl<'a> Ipam<'a> {
+impl<'a> IpamPlugin<'a> {
     /// Looks for the plugin `name` in the folders of `path`.
-    pub(super) fn find(name: &str, path: &OsStr, configuration: &'a [u8]) -> Result<Self, Failure> {
+    pub(super) fn find(name: &str, path: &OsStr, configuration: &'a [u8]) -> Result<Self, CniError> {
         if name.is_empty() || name.contains('/') || name.starts_with('.') {
-            let what = format!("ipam.type {name:?} names no plugin");
+            let message = format!("ipam.type {name:?} names no plugin");
             return Err(
-                Failure::new(Code::Network, what).with(r#"write for instance "ipam": {"type": "host-local", ...}"#)
+                CniError::new(ErrorCode::InvalidConfig, message).with_details(r#"write for instance "ipam": {"type": "host-local", ...}"#)
             );
         }
-        let found = std::env::split_paths(path).map(|folder| folder.join(name)).find(|program| program.is_file());
+        let found = std::env::split_paths(path).map(|dir| dir.join(name)).find(|program| program.is_file());
         let program = found.ok_or_else(|| {
-            let what = format!("there is no IPAM plugin {name}");
-            Failure::new(Code::Network, what).with(format!("install it in one of the folders {}", path.display()))
+            let message = format!("there is no IPAM plugin {name}");
+            CniError::new(ErrorCode::InvalidConfig, message).with_details(format!("install it in one of the folders {}", path.display()))
         })?;
         Ok(Self { program, configuration })
     }
 
     /// Runs it for one command; returns what it answers.
-    pub(super) fn call(&self, command: &str) -> Result<Vec<u8>, Failure> {
-        let broken = |error: io::Error| {
-            Failure::new(Code::Io, format!("cannot run the IPAM plugin {}", self.program.display())).with(error)
+    pub(super) fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
+        let io_error = |error: io::Error| {
+            CniError::new(ErrorCode::Io, format!("cannot run the IPAM plugin {}", self.program.display())).with_details(error)
         };
         let mut child = Command::new(&self.program)
             .env("CNI_COMMAND", command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(broken)?;
+            .map_err(io_error)?;
         let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(self.configuration));
-        let output = child.wait_with_output().map_err(broken)?;
+        let output = child.wait_with_output().map_err(io_error)?;
         if !output.status.success() {
-            return Err(self.reported(&output.stdout, &output.status.to_string()));
+            return Err(self.parse_error(&output.stdout, &output.status.to_string()));
         }
         match written {
             // It knows enough without reading to the end.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(broken(error)),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(io_error(error)),
             _ => Ok(output.stdout),
         }
     }
 
-    fn reported(&self, stdout: &[u8], status: &str) -> Failure {
+    fn parse_error(&self, stdout: &[u8], status: &str) -> CniError {
         match serde_json::from_slice(stdout) {
-            Ok(Reported { code, msg, details }) => Failure::of_other(code, msg, details),
+            Ok(PluginError { code, msg, details }) => CniError::from_parts(code, msg, details),
             Err(_) => {
-                let what = format!("the IPAM plugin {} failed", self.program.display());
-                Failure::new(Code::Ipam, what).with(format!("{status}; it gave no reason that can be read"))
+                let message = format!("the IPAM plugin {} failed", self.program.display());
+                CniError::new(ErrorCode::Ipam, message).with_details(format!("{status}; it gave no reason that can be read"))
             }
         }
     }

@@ -12,9 +12,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::support::certify;
+use crate::support::write_certificate;
 
-pub(crate) struct FakeApi {
+pub(crate) struct FakeApiServer {
     pub(crate) address: SocketAddr,
     /// Goes to the watch that is open, or to the next.
     pub(crate) events: Sender<Value>,
@@ -24,16 +24,16 @@ pub(crate) struct FakeApi {
 struct Shared {
     tls: Arc<ServerConfig>,
     /// Status and body of a list.
-    list: Mutex<(u16, String)>,
+    list_response: Mutex<(u16, String)>,
     events: Mutex<Receiver<Value>>,
     /// The heads of all requests.
-    asked: Mutex<Vec<String>>,
+    requests: Mutex<Vec<String>>,
 }
 
-impl FakeApi {
+impl FakeApiServer {
     /// Its certificate is `tls.crt` in `dir`.
     pub(crate) fn start(dir: &Path) -> Self {
-        let (certificate, key) = certify(dir);
+        let (certificate, key) = write_certificate(dir);
         let chain = vec![CertificateDer::from_pem_file(certificate).expect("a certificate")];
         let tls = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
@@ -41,39 +41,39 @@ impl FakeApi {
             .with_no_client_auth()
             .with_single_cert(chain, PrivateKeyDer::from_pem_file(key).expect("a key"))
             .expect("they fit");
-        let (events, received) = mpsc::channel();
+        let (events, receiver) = mpsc::channel();
         let shared = Arc::new(Shared {
             tls: Arc::new(tls),
-            list: Mutex::new((404, "404 page not found\n".to_owned())),
-            events: Mutex::new(received),
-            asked: Mutex::default(),
+            list_response: Mutex::new((404, "404 page not found\n".to_owned())),
+            events: Mutex::new(receiver),
+            requests: Mutex::default(),
         });
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
-        let serving = Arc::clone(&shared);
+        let server_state = Arc::clone(&shared);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (stream, shared) = (stream.expect("a connection"), Arc::clone(&serving));
+                let (stream, shared) = (stream.expect("a connection"), Arc::clone(&server_state));
                 // Clients may break off.
-                std::thread::spawn(move || shared.answer(stream).ok());
+                std::thread::spawn(move || shared.handle(stream).ok());
             }
         });
         Self { address, events, shared }
     }
 
     /// What a list is answered with from now on.
-    pub(crate) fn list(&self, status: u16, body: &Value) {
-        *self.shared.list.lock().expect("whole") = (status, body.to_string());
+    pub(crate) fn set_list_response(&self, status: u16, body: &Value) {
+        *self.shared.list_response.lock().expect("whole") = (status, body.to_string());
     }
 
     /// The heads of all requests so far.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        self.shared.asked.lock().expect("whole").clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.shared.requests.lock().expect("whole").clone()
     }
 }
 
 impl Shared {
-    fn answer(&self, stream: TcpStream) -> std::io::Result<()> {
+    fn handle(&self, stream: TcpStream) -> std::io::Result<()> {
         let connection = ServerConnection::new(Arc::clone(&self.tls)).expect("a connection");
         let mut stream = StreamOwned::new(connection, stream);
         let mut head = Vec::new();
@@ -84,13 +84,13 @@ impl Shared {
         }
         let head = String::from_utf8(head).expect("text");
         let is_watch = head.lines().next().is_some_and(|line| line.contains("watch=1"));
-        self.asked.lock().expect("whole").push(head);
+        self.requests.lock().expect("whole").push(head);
         if is_watch {
             stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n")?;
             stream.flush()?;
-            self.tell(&mut stream)?;
+            self.stream_events(&mut stream)?;
         } else {
-            let (status, body) = self.list.lock().expect("whole").clone();
+            let (status, body) = self.list_response.lock().expect("whole").clone();
             write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
         }
         stream.conn.send_close_notify();
@@ -98,7 +98,7 @@ impl Shared {
     }
 
     /// Events until one that ends the watch: an error, or null.
-    fn tell(&self, stream: &mut impl Write) -> std::io::Result<()> {
+    fn stream_events(&self, stream: &mut impl Write) -> std::io::Result<()> {
         let events = self.events.lock().expect("whole");
         while let Ok(event) = events.recv() {
             if event.is_null() {

@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
-use nova_admission::pod::{Pod, Site};
-use nova_admission::policy::{EndpointPolicy, GROUP, KIND, PLURAL, SOCKET_CHARS, VERSION};
+use nova_admission::pod::{Pod, ClusterConfig};
+use nova_admission::policy::{EndpointPolicy, GROUP, KIND, PLURAL, SOCKET_LEN_BOUNDS, VERSION};
 use nova_admission::server::PATH;
-use nova_proto::uds::{DRIVER, MANAGED};
+use nova_proto::uds::{DRIVER, MANAGED_LABEL};
 use nova_testkit::rows;
 use serde_json::{Value, json};
 
-use crate::support::program;
+use crate::support::admission_command;
 
 /// The objects of a file.
 fn objects(file: &str) -> Vec<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes").join(file);
     let text = std::fs::read_to_string(path).expect("a manifest");
-    text.split("\n---\n").map(rows::read).collect()
+    text.split("\n---\n").map(rows::parse).collect()
 }
 
 fn object(file: &str, kind: &str) -> Value {
@@ -23,7 +23,7 @@ fn object(file: &str, kind: &str) -> Value {
 }
 
 #[test]
-fn the_definition_of_the_resource_has_the_programs_names_and_limits() {
+fn crd_matches_names_and_limits() {
     let definition = object("endpointpolicies.yaml", "CustomResourceDefinition");
     assert_eq!(definition["metadata"]["name"], format!("{PLURAL}.{GROUP}"));
     let spec = &definition["spec"];
@@ -34,18 +34,18 @@ fn the_definition_of_the_resource_has_the_programs_names_and_limits() {
     assert_eq!(fields["targetRef"]["properties"]["group"]["enum"], json!(["", "core"]));
     assert!(fields["targetRef"]["properties"]["namespace"].is_null(), "a policy is for a service beside it");
     let socket = &fields["udsSocket"];
-    assert_eq!([&socket["minLength"], &socket["maxLength"]], [SOCKET_CHARS.0, SOCKET_CHARS.1]);
+    assert_eq!([&socket["minLength"], &socket["maxLength"]], [SOCKET_LEN_BOUNDS.0, SOCKET_LEN_BOUNDS.1]);
     assert_eq!(socket["pattern"], "^[^/]+/[^/]+$");
 }
 
 #[test]
-fn the_webhook_is_asked_about_what_it_judges_and_stops_nobody_when_it_is_down() {
+fn webhook_config_is_scoped_and_fails_open() {
     let configuration = object("webhook.yaml", "ValidatingWebhookConfiguration");
     let service = object("webhook.yaml", "Service");
     let hooks = configuration["webhooks"].as_array().expect("a list");
     for hook in hooks {
-        let place = json!({"namespace": "nova-system", "name": service["metadata"]["name"], "path": PATH});
-        assert_eq!(hook["clientConfig"]["service"], place);
+        let expected = json!({"namespace": "nova-system", "name": service["metadata"]["name"], "path": PATH});
+        assert_eq!(hook["clientConfig"]["service"], expected);
         assert_eq!([&hook["failurePolicy"], &hook["sideEffects"]], ["Ignore", "None"]);
         assert_eq!([&hook["timeoutSeconds"], &hook["admissionReviewVersions"]], [&json!(5), &json!(["v1"])]);
     }
@@ -53,23 +53,23 @@ fn the_webhook_is_asked_about_what_it_judges_and_stops_nobody_when_it_is_down() 
     assert_eq!(hooks.len(), 2);
     assert_eq!([&rules[0]["resources"], &rules[0]["operations"]], [&json!(["pods"]), &json!(["CREATE"])]);
     assert_eq!([&rules[1]["apiGroups"], &rules[1]["resources"]], [&json!([GROUP]), &json!([PLURAL])]);
-    assert_eq!(hooks[0]["objectSelector"]["matchLabels"], json!({MANAGED: "true"}));
-    assert_eq!(restrictions(&object("webhook.yaml", "Deployment")["spec"]["template"]["spec"]), Vec::<String>::new());
+    assert_eq!(hooks[0]["objectSelector"]["matchLabels"], json!({MANAGED_LABEL: "true"}));
+    assert_eq!(restricted_violations(&object("webhook.yaml", "Deployment")["spec"]["template"]["spec"]), Vec::<String>::new());
 }
 
 #[test]
-fn the_webhook_is_started_with_options_that_it_has() {
+fn deployment_uses_valid_arguments() {
     let workload = object("webhook.yaml", "Deployment");
     let arguments = workload["spec"]["template"]["spec"]["containers"][0]["args"].as_array().expect("a list");
     let arguments = arguments.iter().map(|argument| argument.as_str().expect("text"));
     // What it does not know it refuses before it comes to the last.
-    let output = program().args(arguments).arg("--help").output().expect("it starts");
+    let output = admission_command().args(arguments).arg("--help").output().expect("it starts");
     assert!(output.status.success(), "{output:?}");
 }
 
 /// A webhook without an image never answers, and so looks like one that finds nothing wrong.
 #[test]
-fn the_documentation_says_how_each_image_is_made() {
+fn documents_each_image_build() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the workspace");
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     let guide = read("docs/sockets.md");
@@ -85,54 +85,54 @@ fn the_documentation_says_how_each_image_is_made() {
 }
 
 #[test]
-fn who_follows_policies_may_only_read_them() {
+fn cluster_role_is_read_only() {
     let role = object("policies.yaml", "ClusterRole");
     let rule = json!({"apiGroups": [GROUP], "resources": [PLURAL], "verbs": ["get", "list", "watch"]});
     assert_eq!(role["rules"], json!([rule]));
 }
 
 #[test]
-fn a_pod_with_a_socket_needs_no_right_that_the_restricted_profile_forbids() {
+fn example_pod_meets_restricted_profile() {
     let mut pod = object("example.yaml", "Pod");
-    assert_eq!(restrictions(&pod["spec"]), Vec::<String>::new());
-    let site = Site { driver: DRIVER.to_owned(), machines: vec!["nova".to_owned()] };
-    let judged: Pod = serde_json::from_value(pod.clone()).expect("a pod");
-    assert_eq!(judged.judge(&site), Ok(()));
+    assert_eq!(restricted_violations(&pod["spec"]), Vec::<String>::new());
+    let cluster = ClusterConfig { driver: DRIVER.to_owned(), vm_runtime_classes: vec!["nova".to_owned()] };
+    let parsed: Pod = serde_json::from_value(pod.clone()).expect("a pod");
+    assert_eq!(parsed.validate(&cluster), Ok(()));
     let policy: EndpointPolicy = serde_json::from_value(object("example.yaml", KIND)).expect("a policy");
-    assert_eq!(policy.judge().map(|delivery| delivery.service), Ok("orders"));
+    assert_eq!(policy.validate().map(|delivery| delivery.service), Ok("orders"));
     pod["spec"]["volumes"][0] = json!({"name": "uds", "hostPath": {"path": "/run"}});
     pod["spec"]["containers"][0]["securityContext"]["capabilities"] = json!({"add": ["NET_ADMIN"]});
-    assert_eq!(restrictions(&pod["spec"]), ["volume hostPath", "capabilities of orders"], "the check can fail");
+    assert_eq!(restricted_violations(&pod["spec"]), ["volume hostPath", "capabilities of orders"], "the check can fail");
 }
 
 /// What the profile "restricted" of Kubernetes' Pod Security Standards forbids in a pod.
-fn restrictions(spec: &Value) -> Vec<String> {
+fn restricted_violations(spec: &Value) -> Vec<String> {
     let allowed =
         ["configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persistentVolumeClaim", "projected", "secret"];
     let volumes = spec["volumes"].as_array().into_iter().flatten().filter_map(Value::as_object);
     let kinds = volumes.flat_map(|volume| volume.keys()).filter(|key| *key != "name");
-    let mut found: Vec<_> =
+    let mut violations: Vec<_> =
         kinds.filter(|kind| !allowed.contains(&kind.as_str())).map(|kind| format!("volume {kind}")).collect();
-    for shared in ["hostNetwork", "hostPID", "hostIPC"] {
-        if !spec[shared].is_null() {
-            found.push(shared.to_owned());
+    for namespace in ["hostNetwork", "hostPID", "hostIPC"] {
+        if !spec[namespace].is_null() {
+            violations.push(namespace.to_owned());
         }
     }
-    let general = &spec["securityContext"];
-    if general["runAsNonRoot"] != true || general["runAsUser"] == 0 {
-        found.push("root".to_owned());
+    let pod_context = &spec["securityContext"];
+    if pod_context["runAsNonRoot"] != true || pod_context["runAsUser"] == 0 {
+        violations.push("root".to_owned());
     }
-    if general["seccompProfile"]["type"] != "RuntimeDefault" {
-        found.push("system calls".to_owned());
+    if pod_context["seccompProfile"]["type"] != "RuntimeDefault" {
+        violations.push("system calls".to_owned());
     }
     for container in spec["containers"].as_array().into_iter().flatten() {
-        let (name, own) = (container["name"].as_str().unwrap_or_default(), &container["securityContext"]);
-        if own["capabilities"] != json!({"drop": ["ALL"]}) {
-            found.push(format!("capabilities of {name}"));
+        let (name, context) = (container["name"].as_str().unwrap_or_default(), &container["securityContext"]);
+        if context["capabilities"] != json!({"drop": ["ALL"]}) {
+            violations.push(format!("capabilities of {name}"));
         }
-        if own["allowPrivilegeEscalation"] != false || !own["privileged"].is_null() {
-            found.push(format!("privileges of {name}"));
+        if context["allowPrivilegeEscalation"] != false || !context["privileged"].is_null() {
+            violations.push(format!("privileges of {name}"));
         }
     }
-    found
+    violations
 }

@@ -15,10 +15,10 @@ fn policy(target: &Value, socket: &str) -> Value {
 }
 
 #[test]
-fn a_policy_is_for_a_service_and_names_a_socket_that_a_pod_can_have() {
+fn validates_target_and_socket() {
     let webhook = Webhook::start();
     let orders = json!({"kind": "Service", "name": "orders"});
-    let say = |object: &Value| webhook.refusal(GROUP, KIND, object);
+    let rejection = |object: &Value| webhook.rejection(GROUP, KIND, object);
     let longest = format!("uds/{}", "f".repeat(54));
     for (target, socket) in [
         (&orders, "uds/app.sock"),
@@ -26,37 +26,37 @@ fn a_policy_is_for_a_service_and_names_a_socket_that_a_pod_can_have() {
         (&orders, longest.as_str()),
         (&json!({"group": "core", "kind": "Service", "name": "orders"}), "uds/app.sock"),
     ] {
-        assert_eq!(say(&policy(target, socket)), None, "{target} {socket}");
+        assert_eq!(rejection(&policy(target, socket)), None, "{target} {socket}");
     }
-    let no_service = "spec.targetRef is no service; write kind: Service, and no group";
-    for (target, problem) in [
-        (json!({"kind": "Deployment", "name": "orders"}), no_service),
-        (json!({"group": "apps", "kind": "Service", "name": "orders"}), no_service),
-        (json!({}), no_service),
+    let not_a_service = "spec.targetRef is no service; write kind: Service, and no group";
+    for (target, message) in [
+        (json!({"kind": "Deployment", "name": "orders"}), not_a_service),
+        (json!({"group": "apps", "kind": "Service", "name": "orders"}), not_a_service),
+        (json!({}), not_a_service),
         (
             json!({"kind": "Service"}),
             "spec.targetRef names no service; write its name, which is one of the policy's namespace",
         ),
     ] {
-        assert_eq!(say(&policy(&target, "uds/app.sock")).as_deref(), Some(problem), "{target}");
+        assert_eq!(rejection(&policy(&target, "uds/app.sock")).as_deref(), Some(message), "{target}");
     }
-    let form = "write <volume>/<file>, such as uds/app.sock";
-    let size = format!("{form}, with 3 to 64 characters");
+    let bad_format = "write <volume>/<file>, such as uds/app.sock";
+    let bad_length = format!("{bad_format}, with 3 to 64 characters");
     let (too_long, much_too_long) = (format!("uds/{}", "f".repeat(55)), format!("{}/f", "v".repeat(63)));
-    for (socket, problem) in [
-        ("", size.as_str()),
-        ("/a", size.as_str()),
-        (much_too_long.as_str(), size.as_str()),
-        ("app.sock", form),
-        ("uds/a/b", form),
+    for (socket, message) in [
+        ("", bad_length.as_str()),
+        ("/a", bad_length.as_str()),
+        (much_too_long.as_str(), bad_length.as_str()),
+        ("app.sock", bad_format),
+        ("uds/a/b", bad_format),
         ("uds/..", r#"".." cannot be the socket of an app; write a name such as app.sock, without mesh. in front"#),
         (too_long.as_str(), "the file's name has 55 bytes, and may have 54; choose a shorter one"),
     ] {
-        let wanted = format!("spec.udsSocket is {socket:?}: {problem}");
-        assert_eq!(say(&policy(&orders, socket)), Some(wanted));
+        let expected = format!("spec.udsSocket is {socket:?}: {message}");
+        assert_eq!(rejection(&policy(&orders, socket)), Some(expected));
     }
     let mut empty = policy(&orders, "uds/app.sock");
     empty["spec"] = Value::Null;
-    let wanted = "the policy has no spec; write spec.targetRef and spec.udsSocket";
-    assert_eq!(say(&empty).as_deref(), Some(wanted));
+    let expected = "the policy has no spec; write spec.targetRef and spec.udsSocket";
+    assert_eq!(rejection(&empty).as_deref(), Some(expected));
 }

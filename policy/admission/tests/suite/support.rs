@@ -16,28 +16,28 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// For a machine that does ten other things.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until `look` sees something.
-pub(crate) fn wait_for<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
+pub(crate) fn wait_for<T>(description: &str, poll: impl Fn() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(seen) = look() {
-            return seen;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < end, "in {PATIENCE:?} there was no {what}");
+        assert!(Instant::now() < deadline, "in {TIMEOUT:?} there was no {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-pub(crate) fn program() -> Command {
-    let mut program = Command::new(env!("CARGO_BIN_EXE_nova-admission"));
-    program.arg("--allow-no-landlock").stdin(Stdio::null()).env_remove("RUST_LOG");
-    program
+pub(crate) fn admission_command() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-admission"));
+    command.arg("--allow-no-landlock").stdin(Stdio::null()).env_remove("RUST_LOG");
+    command
 }
 
 /// Files with a new certificate for 127.0.0.1 and its key.
-pub(crate) fn certify(dir: &Path) -> (PathBuf, PathBuf) {
+pub(crate) fn write_certificate(dir: &Path) -> (PathBuf, PathBuf) {
     let pair = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("a certificate");
     let (certificate, key) = (dir.join("tls.crt"), dir.join("tls.key"));
     fs::write(&certificate, pair.cert.pem()).expect("written");
@@ -46,11 +46,11 @@ pub(crate) fn certify(dir: &Path) -> (PathBuf, PathBuf) {
 }
 
 /// A process that ends with the test.
-pub(crate) struct Running(pub(crate) Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        let _it_may_have_ended = self.0.kill();
+        let _result = self.0.kill();
         let _ = self.0.wait();
     }
 }
@@ -58,18 +58,18 @@ impl Drop for Running {
 /// The webhook.
 pub(crate) struct Webhook {
     pub(crate) dir: TempDir,
-    pub(crate) process: Running,
+    pub(crate) process: KillOnDrop,
     address: SocketAddr,
 }
 
 impl Webhook {
     pub(crate) fn start() -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        let (certificate, key) = certify(dir.path());
-        let mut command = program();
+        let (certificate, key) = write_certificate(dir.path());
+        let mut command = admission_command();
         command.args(["serve", "--listen", "127.0.0.1:0", "--certificate"]).arg(certificate).arg("--key").arg(key);
         let log = fs::File::create(dir.path().join("log")).expect("a log");
-        let mut process = Running(command.stdout(Stdio::piped()).stderr(log).spawn().expect("it starts"));
+        let mut process = KillOnDrop(command.stdout(Stdio::piped()).stderr(log).spawn().expect("it starts"));
         let mut line = String::new();
         BufReader::new(process.0.stdout.take().expect("piped")).read_line(&mut line).expect("a line");
         let address = line.trim().strip_prefix("listening on ").expect("an address").parse().expect("an address");
@@ -93,39 +93,39 @@ impl Webhook {
         let name = ServerName::try_from("127.0.0.1").expect("a name");
         let connection = ClientConnection::new(Arc::new(config), name).expect("a connection");
         let stream = StreamOwned::new(connection, TcpStream::connect(self.address)?);
-        stream.sock.set_read_timeout(Some(PATIENCE))?;
+        stream.sock.set_read_timeout(Some(TIMEOUT))?;
         Ok(stream)
     }
 
     /// Status and body of the answer, if the certificate on disk is the one that is served.
-    pub(crate) fn try_ask(&self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, String)> {
+    pub(crate) fn try_request(&self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, String)> {
         let mut stream = self.connect()?;
         let length = body.len();
         let head =
             format!("{method} {path} HTTP/1.1\r\nhost: nova\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
         stream.write_all((head + body).as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
         Ok((status, body.to_owned()))
     }
 
-    pub(crate) fn ask(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        self.try_ask(method, path, body).expect("an answer")
+    pub(crate) fn request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
+        self.try_request(method, path, body).expect("an answer")
     }
 
     /// What the webhook says to an object; none: it may be made.
-    pub(crate) fn refusal(&self, group: &str, kind: &str, object: &Value) -> Option<String> {
+    pub(crate) fn rejection(&self, group: &str, kind: &str, object: &Value) -> Option<String> {
         // API servers add how long they wait.
-        let (status, answer) = self.ask("POST", "/validate?timeout=5s", &review(group, kind, object).to_string());
-        assert_eq!(status, 200, "{answer}");
-        let answer: Value = serde_json::from_str(&answer).expect("JSON");
-        assert_eq!([&answer["apiVersion"], &answer["kind"]], ["admission.k8s.io/v1", "AdmissionReview"]);
-        let response = &answer["response"];
+        let (status, body) = self.request("POST", "/validate?timeout=5s", &review(group, kind, object).to_string());
+        assert_eq!(status, 200, "{body}");
+        let reply: Value = serde_json::from_str(&body).expect("JSON");
+        assert_eq!([&reply["apiVersion"], &reply["kind"]], ["admission.k8s.io/v1", "AdmissionReview"]);
+        let response = &reply["response"];
         assert_eq!(response["uid"], "705ab4f5-6393-11e8-b7cc-42010a800002");
         let message = response["status"]["message"].as_str().map(str::to_owned);
-        assert_eq!(response["allowed"], message.is_none(), "{answer}");
+        assert_eq!(response["allowed"], message.is_none(), "{reply}");
         message
     }
 }

@@ -5,24 +5,24 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::{Webhook, certify, program, review, wait_for};
+use crate::support::{Webhook, write_certificate, admission_command, review, wait_for};
 
 #[test]
-fn what_cannot_be_judged_gets_no_verdict() {
+fn rejects_unsupported_reviews() {
     let webhook = Webhook::start();
     let mut old = review("", "Pod", &json!({}));
     old["apiVersion"] = "admission.k8s.io/v1beta1".into();
-    for (body, said) in [
+    for (body, expected) in [
         ("{}".to_owned(), "this is no AdmissionReview"),
         (old.to_string(), "write admissionReviewVersions: [v1]"),
         (review("apps", "Deployment", &json!({})).to_string(), "Deployment of group \"apps\" is not judged here"),
         (review("", "Pod", &json!({"spec": 5})).to_string(), "this is no AdmissionReview"),
     ] {
-        let (status, answer) = webhook.ask("POST", "/validate", &body);
-        assert!(status == 400 && answer.contains(said), "{status} {answer}");
+        let (status, response) = webhook.request("POST", "/validate", &body);
+        assert!(status == 400 && response.contains(expected), "{status} {response}");
     }
-    assert_eq!(webhook.ask("GET", "/validate", "").0, 404);
-    assert_eq!(webhook.refusal("", "Pod", &json!(null)), None, "a deleted pod");
+    assert_eq!(webhook.request("GET", "/validate", "").0, 404);
+    assert_eq!(webhook.rejection("", "Pod", &json!(null)), None, "a deleted pod");
 }
 
 #[test]
@@ -34,11 +34,11 @@ fn rejects_reviews_that_expand_in_memory() {
         json!({"spec": {"containers": [{"name": "\"", "volumeMounts": many}]}}),
         json!({"spec": "\u{7f}".repeat(2 << 20)}),
     ] {
-        let (status, response) = webhook.ask("POST", "/validate", &review("", "Pod", &pod).to_string());
+        let (status, response) = webhook.request("POST", "/validate", &review("", "Pod", &pod).to_string());
         assert!(status == 400 && response.contains("make the object smaller"), "{status} {response:.200}");
     }
     let annotated = json!({"metadata": {"annotations": {"a": "\",{[".repeat(60_000)}}});
-    assert_eq!(webhook.refusal("", "Pod", &annotated), None, "punctuation in a string is not counted");
+    assert_eq!(webhook.rejection("", "Pod", &annotated), None, "punctuation in a string is not counted");
 }
 
 #[test]
@@ -48,74 +48,74 @@ fn shortens_logged_and_echoed_values() {
         let mut body = review("config.aether.io", "EndpointPolicy", &json!({"spec": null}));
         body["request"]["name"] = "".into();
         *body.pointer_mut(field).expect("a field") = "é".repeat(100_000).into();
-        assert!(webhook.ask("POST", "/validate", &body.to_string()).1.len() < 4096, "{field}");
+        assert!(webhook.request("POST", "/validate", &body.to_string()).1.len() < 4096, "{field}");
     }
     wait_for("log of the last review", || webhook.log().contains("invalid type").then_some(()));
     assert!(webhook.log().len() < 20_000);
 }
 
 #[test]
-fn who_sends_slowly_keeps_no_other_waiting() {
+fn slow_clients_do_not_block_others() {
     let webhook = Webhook::start();
-    let slow = || {
+    let slow_client = || {
         let mut stream = webhook.connect().expect("a connection");
         stream.write_all(b"POST /validate HTTP/1.1\r\nhost: nova\r\ncontent-length: 5000000\r\n\r\n{").expect("sent");
         stream
     };
     // On a busy machine it may take so long that the webhook has lost its patience with them.
     wait_for("answer before those of slow callers", || {
-        let mut callers: Vec<_> = (0..8).map(|_| slow()).collect();
-        assert_eq!(webhook.refusal("", "Pod", &json!({})), None);
-        let all_wait = callers.iter_mut().all(|caller| {
-            caller.sock.set_nonblocking(true).expect("set");
-            caller.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        let mut clients: Vec<_> = (0..8).map(|_| slow_client()).collect();
+        assert_eq!(webhook.rejection("", "Pod", &json!({})), None);
+        let all_pending = clients.iter_mut().all(|client| {
+            client.sock.set_nonblocking(true).expect("set");
+            client.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
         });
-        all_wait.then_some(())
+        all_pending.then_some(())
     });
 }
 
 #[test]
-fn decisions_are_counted_from_zero() {
+fn counts_decisions_from_zero() {
     let webhook = Webhook::start();
-    assert_eq!(webhook.ask("GET", "/ready", "").0, 200);
+    assert_eq!(webhook.request("GET", "/ready", "").0, 200);
     let count = |kind: &str, outcome: &str| {
-        let (_, text) = webhook.ask("GET", "/metrics", "");
+        let (_, text) = webhook.request("GET", "/metrics", "");
         let name = format!("nova_admission_decisions_total{{kind=\"{kind}\",outcome=\"{outcome}\"}} ");
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())
     };
     assert_eq!(count("Pod", "allowed"), Some(0));
     assert_eq!(count("EndpointPolicy", "bad_target"), Some(0));
-    webhook.refusal("", "Pod", &json!({}));
-    webhook.refusal("config.aether.io", "EndpointPolicy", &json!({}));
+    webhook.rejection("", "Pod", &json!({}));
+    webhook.rejection("config.aether.io", "EndpointPolicy", &json!({}));
     assert_eq!(count("Pod", "allowed"), Some(1));
     assert_eq!(count("EndpointPolicy", "bad_target"), Some(1));
 }
 
 #[test]
-fn a_new_certificate_is_served_without_a_restart_and_a_bad_one_changes_nothing() {
+fn reloads_only_valid_certificates() {
     let webhook = Webhook::start();
     let old = std::fs::read(webhook.dir.path().join("tls.crt")).expect("the certificate");
-    certify(webhook.dir.path());
+    write_certificate(webhook.dir.path());
     // The caller trusts what is on disk, and nothing else.
-    wait_for("new certificate", || webhook.try_ask("GET", "/ready", "").ok());
+    wait_for("new certificate", || webhook.try_request("GET", "/ready", "").ok());
     let new = std::fs::read(webhook.dir.path().join("tls.crt")).expect("the certificate");
     assert_ne!(old, new);
     let key = webhook.dir.path().join("tls.key");
     std::fs::write(&key, "nonsense").expect("written");
     wait_for("refusal of the key", || webhook.log().contains("has no private key").then_some(()));
-    assert_eq!(webhook.ask("GET", "/ready", "").0, 200);
+    assert_eq!(webhook.request("GET", "/ready", "").0, 200);
 }
 
 #[test]
-fn it_ends_when_it_is_told_to_and_does_not_start_without_a_certificate() {
+fn exits_on_sigterm_or_missing_certificate() {
     let mut webhook = Webhook::start();
-    let told =
+    let status =
         Command::new("sh").args(["-c", "kill $0"]).arg(webhook.process.0.id().to_string()).status().expect("kill");
-    assert!(told.success());
+    assert!(status.success());
     assert!(webhook.process.0.wait().expect("it ends").success());
-    let output = program().args(["serve", "--certificate", "/none", "--key", "/none"]).output().expect("it starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("/none does not exist; publish it there"), "{said}");
+    let output = admission_command().args(["serve", "--certificate", "/none", "--key", "/none"]).output().expect("it starts");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("/none does not exist; publish it there"), "{stderr}");
 }
 
 #[test]

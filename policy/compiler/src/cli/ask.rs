@@ -8,13 +8,13 @@ use clap::Args;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::Input;
 use nova_engine::never;
-use nova_engine::query::Pair;
+use nova_engine::query::Query;
 
-use super::{REFUSED, files};
+use super::{EXIT_REJECTED, files};
 
 /// What to ask whom.
 #[derive(Args)]
-pub(super) struct Ask {
+pub(super) struct DecideArgs {
     /// The bundle; its signature is not checked here
     #[arg(long)]
     bundle: PathBuf,
@@ -30,61 +30,61 @@ pub(super) struct Ask {
     json: bool,
 }
 
-impl Ask {
+impl DecideArgs {
     fn load(&self) -> anyhow::Result<(Policy, Vec<Input>)> {
         let bundle = nova_engine::dangerous_unverified(&files::read(&self.bundle)?)?;
         let policy = Policy::load(bundle)?;
         let inputs = match (&self.pair, &self.input) {
-            (Some(pair), _) => pair.parse::<Pair>()?.inputs(&policy, &|_| Vec::new())?,
-            (None, Some(input)) => vec![policy.as_written(&read(input)?)],
+            (Some(pair), _) => pair.parse::<Query>()?.inputs(&policy, &|_| Vec::new())?,
+            (None, Some(input)) => vec![policy.to_bundle_domain(&read_input(input)?)],
             (None, None) => anyhow::bail!("give --input or --pair"),
         };
         Ok((policy, inputs))
     }
 }
 
-fn read(text: &str) -> anyhow::Result<Input> {
+fn read_input(text: &str) -> anyhow::Result<Input> {
     let text = if text.trim_start().starts_with('{') { text.to_owned() } else { files::read_text(Path::new(text))? };
     let input: Input = serde_json::from_str(&text).context("the input is not a decision input")?;
     never::check(input.method().unwrap_or_default(), None)?;
     Ok(input)
 }
 
-pub(super) fn decide(ask: &Ask) -> anyhow::Result<ExitCode> {
-    let (policy, inputs) = ask.load()?;
+pub(super) fn decide(args: &DecideArgs) -> anyhow::Result<ExitCode> {
+    let (policy, inputs) = args.load()?;
     let mut evaluator = Evaluator::new();
     let decisions: Vec<_> = inputs.iter().map(|input| evaluator.decide(&policy, input)).collect();
     match decisions.as_slice() {
         // One document for programs, as `explain` writes it.
-        several @ [_, _, ..] if ask.json => println!("{}", serde_json::to_string(several)?),
-        all => {
-            for decision in all {
+        several @ [_, _, ..] if args.json => println!("{}", serde_json::to_string(several)?),
+        decisions => {
+            for decision in decisions {
                 println!("{}", serde_json::to_string(decision)?);
             }
         }
     }
-    Ok(exit(decisions.iter().all(|decision| decision.allow)))
+    Ok(exit_code(decisions.iter().all(|decision| decision.allow)))
 }
 
 /// A pair is explained at each of its ends that the bundle knows; it passes when all of them let it pass.
-pub(super) fn explain(ask: &Ask) -> anyhow::Result<ExitCode> {
-    let (policy, inputs) = ask.load()?;
-    let all: Vec<_> = inputs.iter().map(|input| nova_engine::explain::explain(&policy, input)).collect();
-    match all.as_slice() {
-        [only] if ask.json => println!("{}", serde_json::to_string_pretty(only)?),
-        all if ask.json => println!("{}", serde_json::to_string_pretty(all)?),
-        all => {
-            for explanation in all {
-                if ask.pair.is_some() {
+pub(super) fn explain(args: &DecideArgs) -> anyhow::Result<ExitCode> {
+    let (policy, inputs) = args.load()?;
+    let explanations: Vec<_> = inputs.iter().map(|input| nova_engine::explain::explain(&policy, input)).collect();
+    match explanations.as_slice() {
+        [only] if args.json => println!("{}", serde_json::to_string_pretty(only)?),
+        explanations if args.json => println!("{}", serde_json::to_string_pretty(explanations)?),
+        explanations => {
+            for explanation in explanations {
+                if args.pair.is_some() {
                     println!("asked: {}", serde_json::to_string(&explanation.input)?);
                 }
                 print!("{explanation}");
             }
         }
     }
-    Ok(exit(all.iter().all(|explanation| explanation.decision.allow)))
+    Ok(exit_code(explanations.iter().all(|explanation| explanation.decision.allow)))
 }
 
-fn exit(allow: bool) -> ExitCode {
-    if allow { ExitCode::SUCCESS } else { ExitCode::from(REFUSED) }
+fn exit_code(allow: bool) -> ExitCode {
+    if allow { ExitCode::SUCCESS } else { ExitCode::from(EXIT_REJECTED) }
 }

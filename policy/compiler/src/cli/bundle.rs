@@ -9,23 +9,23 @@ use clap::{Args, Subcommand};
 use nova_bundle::{Claims, SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_engine::engine::Policy;
 use nova_engine::verify;
-use nova_model::workload_id;
-use nova_policy::publish::{Evaluation, Publish, bundle_for, is_part_of_bundle};
+use nova_model::parse_workload_id;
+use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine, is_bundle_file};
 use nova_proto::ids::WorkloadId;
 
-use super::{REFUSED, files, sources, time};
+use super::{EXIT_REJECTED, files, sources, time};
 
 /// Far above every time in milliseconds, and exact for programs that read numbers of JSON as floating point.
 const MAX_SERIAL: u64 = (1 << 53) - 1;
 
 #[derive(Subcommand)]
-pub(super) enum Bundle {
+pub(super) enum BundleCommand {
     /// Compile rules and write a signed bundle for one node
-    Build(Build),
+    Build(BuildArgs),
     /// Sign a directory as a bundle, for example what `opa build` unpacks to
-    Sign(Sign),
+    Sign(SignArgs),
     /// Verify a bundle: exit 0 when accepted, 2 when refused, with the reason code as JSON
-    Verify(Verify),
+    Verify(VerifyArgs),
     /// Show what a bundle says about itself, without verifying it
     Inspect {
         /// The bundle
@@ -35,7 +35,7 @@ pub(super) enum Bundle {
 
 /// Who signs.
 #[derive(Args)]
-pub(super) struct Signer {
+pub(super) struct SignerArgs {
     /// PKCS#8 PEM key, mode 0600
     #[arg(long)]
     key: PathBuf,
@@ -43,33 +43,33 @@ pub(super) struct Signer {
     #[arg(long)]
     key_id: String,
     /// How long the bundle is good: 90s, 15m, 24h, 7d
-    #[arg(long, default_value = "24h", value_parser = time::duration)]
+    #[arg(long, default_value = "24h", value_parser = time::parse_duration)]
     expires: u64,
     /// Where to write the bundle; - is standard output
     #[arg(short, long)]
     output: PathBuf,
 }
 
-impl Signer {
+impl SignerArgs {
     /// Says what was written, where the bundle itself is not.
-    fn tell(&self, what: &str) {
-        if files::is_standard(&self.output) {
-            eprintln!("{what}");
+    fn print_summary(&self, summary: &str) {
+        if files::is_stdio(&self.output) {
+            eprintln!("{summary}");
         } else {
-            println!("{what} in {}", self.output.display());
+            println!("{summary} in {}", self.output.display());
         }
     }
 }
 
 #[derive(Args)]
-pub(super) struct Build {
+pub(super) struct BuildArgs {
     #[command(flatten)]
-    sources: sources::Sources,
+    sources: sources::SourceArgs,
     /// Node id: also the scope of the signature
-    #[arg(long, value_parser = sources::node_id)]
+    #[arg(long, value_parser = sources::parse_node_id)]
     node: String,
     /// Only what the supervisor of this workload needs, if it has one of its own
-    #[arg(long, value_name = "WORKLOAD", value_parser = workload_id)]
+    #[arg(long, value_name = "WORKLOAD", value_parser = parse_workload_id)]
     only: Option<WorkloadId>,
     /// Serial, or `auto`: the time in milliseconds, but always above the bundle that is replaced
     #[arg(long, default_value = "auto")]
@@ -78,7 +78,7 @@ pub(super) struct Build {
     #[arg(long, value_enum, default_value = "rego")]
     engine: Engine,
     #[command(flatten)]
-    signer: Signer,
+    signer: SignerArgs,
 }
 
 /// The choices of `--engine`.
@@ -90,7 +90,7 @@ enum Engine {
     Wasm,
 }
 
-impl From<Engine> for Evaluation {
+impl From<Engine> for EngineKind {
     fn from(engine: Engine) -> Self {
         match engine {
             Engine::Rego => Self::Rego,
@@ -100,18 +100,18 @@ impl From<Engine> for Evaluation {
 }
 
 #[derive(Args)]
-pub(super) struct Sign {
+pub(super) struct SignArgs {
     /// Directory with .manifest, data.json and Rego
     dir: PathBuf,
     /// Scope: the node id
     #[arg(long, default_value = "")]
     scope: String,
     #[command(flatten)]
-    signer: Signer,
+    signer: SignerArgs,
 }
 
 #[derive(Args)]
-pub(super) struct Verify {
+pub(super) struct VerifyArgs {
     /// The bundle
     file: PathBuf,
     /// Verification keys: {kid: [algorithm, PEM]}
@@ -124,7 +124,7 @@ pub(super) struct Verify {
     #[arg(long, default_value = "")]
     scope: String,
     /// The time to verify at: Unix seconds or 2026-11-30T12:00:00Z
-    #[arg(long, value_parser = time::instant)]
+    #[arg(long, value_parser = time::parse_timestamp)]
     now: Option<u64>,
     /// Only accept a serial above this one
     #[arg(long)]
@@ -134,48 +134,48 @@ pub(super) struct Verify {
     self_test: bool,
 }
 
-pub(super) fn run(command: Bundle) -> anyhow::Result<ExitCode> {
+pub(super) fn run(command: BundleCommand) -> anyhow::Result<ExitCode> {
     match command {
-        Bundle::Build(build) => self::build(&build),
-        Bundle::Sign(sign) => self::sign(&sign),
-        Bundle::Verify(verify) => self::check(&verify),
-        Bundle::Inspect { file } => {
+        BundleCommand::Build(build) => self::build(&build),
+        BundleCommand::Sign(sign) => self::sign(&sign),
+        BundleCommand::Verify(verify) => self::check(&verify),
+        BundleCommand::Inspect { file } => {
             println!("{}", serde_json::to_string_pretty(&nova_bundle::inspect(&files::read(&file)?)?)?);
             Ok(ExitCode::SUCCESS)
         }
     }
 }
 
-fn build(build: &Build) -> anyhow::Result<ExitCode> {
+fn build(build: &BuildArgs) -> anyhow::Result<ExitCode> {
     let signer = &build.signer;
     let data = match build.sources.compile_for(&build.node)? {
         Ok(data) => data,
-        Err(report) => return Ok(sources::mistakes(&report)),
+        Err(report) => return Ok(sources::print_diagnostics(&report)),
     };
     let data = match &build.only {
         Some(workload) if !data.workloads.contains_key(workload.as_str()) => {
             anyhow::bail!("workload {workload} is not placed on node {}: check --only and --node", build.node)
         }
-        Some(workload) => data.only(workload.as_str()),
+        Some(workload) => data.restrict_to(workload.as_str()),
         None => data,
     };
     let key = SigningKey::from_file(&signer.key)?;
-    let how = Publish {
+    let options = PublishOptions {
         key: &key,
         key_id: &signer.key_id,
-        serial: serial(&build.serial, &signer.output)?,
+        serial: resolve_serial(&build.serial, &signer.output)?,
         now: time::now(),
         expires_in: signer.expires,
     };
-    let bytes = bundle_for(&data, build.engine.into(), &how)?;
-    let tested = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
-    tested.context("no node would activate this bundle, so it was not written")?;
+    let bytes = build_bundle_with_engine(&data, build.engine.into(), &options)?;
+    let self_test = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
+    self_test.context("no node would activate this bundle, so it was not written")?;
     files::write(&signer.output, &bytes)?;
-    signer.tell(&format!("{}@{}: {} bytes", build.node, how.serial, bytes.len()));
+    signer.print_summary(&format!("{}@{}: {} bytes", build.node, options.serial, bytes.len()));
     Ok(ExitCode::SUCCESS)
 }
 
-fn serial(text: &str, output: &Path) -> anyhow::Result<u64> {
+fn resolve_serial(text: &str, output: &Path) -> anyhow::Result<u64> {
     if text != "auto" {
         let serial: u64 = text.parse().context("--serial is neither a number nor `auto`")?;
         anyhow::ensure!(
@@ -184,22 +184,22 @@ fn serial(text: &str, output: &Path) -> anyhow::Result<u64> {
         );
         return Ok(serial);
     }
-    let old = Some(output).filter(|output| !files::is_standard(output)).map(files::read);
-    let replaced = match old {
+    let old = Some(output).filter(|output| !files::is_stdio(output)).map(files::read);
+    let previous_serial = match old {
         Some(Ok(old)) => nova_bundle::inspect(&old).ok().and_then(|old| old.manifest.serial()).unwrap_or(0),
         // What does not keep what is written to it has no serial to stay above.
         _ => 0,
     };
-    Ok(time::now_ms().max(replaced.saturating_add(1)))
+    Ok(time::now_ms().max(previous_serial.saturating_add(1)))
 }
 
-fn sign(sign: &Sign) -> anyhow::Result<ExitCode> {
+fn sign(sign: &SignArgs) -> anyhow::Result<ExitCode> {
     let signer = &sign.signer;
-    let mut all = BTreeMap::new();
-    collect(&sign.dir, "", &mut all)?;
-    all.remove(".signatures.json");
+    let mut entries = BTreeMap::new();
+    collect_files(&sign.dir, "", &mut entries)?;
+    entries.remove(".signatures.json");
     anyhow::ensure!(
-        all.contains_key(".manifest"),
+        entries.contains_key(".manifest"),
         "{} has no .manifest, so it is no bundle: give the folder that `opa build` unpacks to",
         sign.dir.display()
     );
@@ -211,39 +211,39 @@ fn sign(sign: &Sign) -> anyhow::Result<ExitCode> {
         issued_at: now,
         expires: Some(now.saturating_add(signer.expires)),
     };
-    let bytes = nova_bundle::build(&all, &key, &claims)?;
+    let bytes = nova_bundle::build(&entries, &key, &claims)?;
     // What every node refuses is not worth a signature.
     nova_engine::dangerous_unverified(&bytes).with_context(|| sign.dir.display().to_string())?;
     files::write(&signer.output, &bytes)?;
-    signer.tell(&format!("{} files", all.len()));
+    signer.print_summary(&format!("{} files", entries.len()));
     Ok(ExitCode::SUCCESS)
 }
 
-fn collect(dir: &Path, at: &str, all: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
-    let shown = dir.display();
-    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {shown}"))? {
+fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
+    let display_dir = dir.display();
+    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {display_dir}"))? {
         let entry = entry?;
-        let name = entry.file_name().into_string().ok().with_context(|| format!("a name in {shown} is not UTF-8"))?;
-        let path = format!("{at}{name}");
+        let name = entry.file_name().into_string().ok().with_context(|| format!("a name in {display_dir} is not UTF-8"))?;
+        let path = format!("{prefix}{name}");
         let kind = entry.file_type()?;
         if kind.is_dir() {
-            collect(&entry.path(), &format!("{path}/"), all)?;
+            collect_files(&entry.path(), &format!("{path}/"), entries)?;
         } else if kind.is_file() {
             anyhow::ensure!(
-                is_part_of_bundle(&path),
+                is_bundle_file(&path),
                 "{path} is no part of a bundle, and whoever may read the bundle could read it: remove it from {}",
                 dir.display()
             );
-            all.insert(path, files::read(&entry.path())?);
+            entries.insert(path, files::read(&entry.path())?);
         } else {
             anyhow::bail!("{path} is neither a file nor a directory");
         }
-        anyhow::ensure!(all.len() <= nova_bundle::MAX_ENTRIES, "more than {} files", nova_bundle::MAX_ENTRIES);
+        anyhow::ensure!(entries.len() <= nova_bundle::MAX_ENTRIES, "more than {} files", nova_bundle::MAX_ENTRIES);
     }
     Ok(())
 }
 
-fn check(check: &Verify) -> anyhow::Result<ExitCode> {
+fn check(check: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let keys = VerifyKeys::from_json(&files::read_text(&check.keys)?)?;
     let options = VerifyOptions {
         keys: &keys,
@@ -255,18 +255,18 @@ fn check(check: &Verify) -> anyhow::Result<ExitCode> {
     };
     let bundle = match verify(&files::read(&check.file)?, &options) {
         Ok(bundle) => bundle,
-        Err(error) => return refused(error.reason(), &error),
+        Err(error) => return print_rejection(error.reason(), &error),
     };
-    let shown = accepted(&bundle);
-    let tested = check.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
-    if let Some(Err(error)) = tested {
-        return refused(error.reason(), &error);
+    let summary = acceptance_json(&bundle);
+    let self_test = check.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
+    if let Some(Err(error)) = self_test {
+        return print_rejection(error.reason(), &error);
     }
-    println!("{shown}");
+    println!("{summary}");
     Ok(ExitCode::SUCCESS)
 }
 
-fn accepted(bundle: &VerifiedBundle) -> serde_json::Value {
+fn acceptance_json(bundle: &VerifiedBundle) -> serde_json::Value {
     serde_json::json!({
         "accepted": true,
         "revision": bundle.manifest().revision,
@@ -277,7 +277,7 @@ fn accepted(bundle: &VerifiedBundle) -> serde_json::Value {
     })
 }
 
-fn refused(reason: &str, error: &dyn std::fmt::Display) -> anyhow::Result<ExitCode> {
+fn print_rejection(reason: &str, error: &dyn std::fmt::Display) -> anyhow::Result<ExitCode> {
     println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": error.to_string() }));
-    Ok(ExitCode::from(REFUSED))
+    Ok(ExitCode::from(EXIT_REJECTED))
 }

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use nova_policy::import::{Callers, rules_of};
+use nova_policy::import::{AllowedCallers, generate_rules};
 
-use super::{MISTAKES, files};
+use super::{EXIT_INVALID, files};
 
 /// What to import, and what the map does not say.
 #[derive(Args)]
-pub(super) struct Import {
+pub(super) struct ImportArgs {
     /// Today's map: {"callee": ["caller", ..]}, alone or under "allowed_callers"
     file: PathBuf,
     /// Tenant of all workloads in it
@@ -24,14 +24,14 @@ pub(super) struct Import {
     output: Option<PathBuf>,
 }
 
-pub(super) fn run(import: &Import) -> anyhow::Result<ExitCode> {
-    let callers = Callers::from_json(&files::read_text(&import.file)?)?;
-    match rules_of(&callers, &import.tenant, &import.port) {
-        Ok(rules) => write(import.output.as_deref(), &rules),
-        Err(mistakes) => {
-            mistakes.iter().for_each(|mistake| eprintln!("{}: {mistake}", import.file.display()));
-            eprintln!("{} mistake(s), nothing was written", mistakes.len());
-            Ok(ExitCode::from(MISTAKES))
+pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
+    let callers = AllowedCallers::from_json(&files::read_text(&args.file)?)?;
+    match generate_rules(&callers, &args.tenant, &args.port) {
+        Ok(rules) => write(args.output.as_deref(), &rules),
+        Err(diagnostics) => {
+            diagnostics.iter().for_each(|diagnostic| eprintln!("{}: {diagnostic}", args.file.display()));
+            eprintln!("{} mistake(s), nothing was written", diagnostics.len());
+            Ok(ExitCode::from(EXIT_INVALID))
         }
     }
 }

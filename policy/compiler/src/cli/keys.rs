@@ -10,7 +10,7 @@ use super::files;
 
 /// What to make and where to put it.
 #[derive(Args)]
-pub(super) struct Keygen {
+pub(super) struct KeygenArgs {
     /// Where to write the private key (mode 0600)
     #[arg(short, long)]
     output: PathBuf,
@@ -18,7 +18,7 @@ pub(super) struct Keygen {
     #[arg(long)]
     public: PathBuf,
     /// Id of the key
-    #[arg(long, value_parser = key_id)]
+    #[arg(long, value_parser = parse_key_id)]
     key_id: String,
     /// Kind of key
     #[arg(long, value_enum, default_value = "es256")]
@@ -35,50 +35,50 @@ enum Algorithm {
 }
 
 /// Bundles, configurations and people must all be able to write it.
-fn key_id(text: &str) -> Result<String, String> {
-    let fits = (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-    let what_to_do = "the key needs a name that bundles can carry, 1 to 128 visible ASCII characters: --key-id k1";
-    if fits { Ok(text.to_owned()) } else { Err(what_to_do.to_owned()) }
+fn parse_key_id(text: &str) -> Result<String, String> {
+    let is_valid = (1..=128).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let remedy = "the key needs a name that bundles can carry, 1 to 128 visible ASCII characters: --key-id k1";
+    if is_valid { Ok(text.to_owned()) } else { Err(remedy.to_owned()) }
 }
 
-pub(super) fn run(keygen: &Keygen) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
-        keygen.force || !keygen.output.exists(),
+        args.force || !args.output.exists(),
         "{} exists: bundles signed with it would become unverifiable (use --force to replace it)",
-        keygen.output.display()
+        args.output.display()
     );
     anyhow::ensure!(
-        !same_file(&keygen.output, &keygen.public),
+        !same_file(&args.output, &args.public),
         "{} cannot hold both keys: the public one would replace the private one; give --public another file",
-        keygen.output.display()
+        args.output.display()
     );
-    let mut keys = if keygen.public.exists() {
-        VerifyKeys::from_json(&files::read_text(&keygen.public)?)?
+    let mut keys = if args.public.exists() {
+        VerifyKeys::from_json(&files::read_text(&args.public)?)?
     } else {
         VerifyKeys::default()
     };
     anyhow::ensure!(
-        keygen.force || !keys.has(&keygen.key_id),
+        args.force || !keys.contains(&args.key_id),
         "{} has a key {:?}: bundles signed with it would become unverifiable (choose another --key-id, or --force)",
-        keygen.public.display(),
-        keygen.key_id
+        args.public.display(),
+        args.key_id
     );
-    let pair = match keygen.algorithm {
+    let pair = match args.algorithm {
         Algorithm::Es256 => KeyPair::es256()?,
         Algorithm::Eddsa => KeyPair::eddsa()?,
     };
-    keys.insert(&keygen.key_id, pair.algorithm, &pair.public_pem);
-    files::write_secret(&keygen.output, pair.private_pem.as_bytes())?;
-    files::write(&keygen.public, keys.to_json().as_bytes())?;
-    println!("{} key {} in {}", pair.algorithm, keygen.key_id, keygen.output.display());
+    keys.insert(&args.key_id, pair.algorithm, &pair.public_pem);
+    files::write_secret(&args.output, pair.private_pem.as_bytes())?;
+    files::write(&args.public, keys.to_json().as_bytes())?;
+    println!("{} key {} in {}", pair.algorithm, args.key_id, args.output.display());
     Ok(ExitCode::SUCCESS)
 }
 
 /// Whether two paths name one file, also through links and before it exists.
-fn same_file(one: &Path, other: &Path) -> bool {
-    let real = |path: &Path| {
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        path.canonicalize().ok().or_else(|| Some(folder.canonicalize().ok()?.join(path.file_name()?)))
+fn same_file(a: &Path, b: &Path) -> bool {
+    let resolve = |path: &Path| {
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        path.canonicalize().ok().or_else(|| Some(dir.canonicalize().ok()?.join(path.file_name()?)))
     };
-    one == other || real(one).is_some_and(|one| real(other) == Some(one))
+    a == b || resolve(a).is_some_and(|a| resolve(b) == Some(a))
 }

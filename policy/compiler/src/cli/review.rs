@@ -9,11 +9,11 @@ use nova_bundle::{SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_engine::verify;
 use nova_policy::review::{self, Approval, Comparison, InUse};
 
-use super::{HELD, REFUSED, files, time};
+use super::{EXIT_HELD, EXIT_REJECTED, files, time};
 
 /// What replaces what.
 #[derive(Args)]
-struct Change {
+struct ChangeArgs {
     /// The bundle that decides now
     #[arg(long)]
     live: PathBuf,
@@ -29,9 +29,9 @@ struct Change {
 }
 
 #[derive(Args)]
-pub(super) struct Review {
+pub(super) struct ReviewArgs {
     #[command(flatten)]
-    change: Change,
+    change: ChangeArgs,
     /// The key that must have signed both bundles; their tokens choose when absent
     #[arg(long, requires = "keys")]
     key_id: Option<String>,
@@ -47,9 +47,9 @@ pub(super) struct Review {
 }
 
 #[derive(Args)]
-pub(super) struct Approve {
+pub(super) struct ApproveArgs {
     #[command(flatten)]
-    change: Change,
+    change: ChangeArgs,
     /// The approver's PKCS#8 PEM key, mode 0600; never the key that signed the next bundle
     #[arg(long)]
     key: PathBuf,
@@ -62,22 +62,22 @@ pub(super) struct Approve {
 }
 
 /// A comparison, the bytes of the next bundle, and whether signatures were checked.
-struct Compared {
+struct ComparisonOutcome {
     comparison: Comparison,
     next: Vec<u8>,
     verified: bool,
 }
 
-pub(super) fn review(review: &Review) -> anyhow::Result<ExitCode> {
+pub(super) fn review(review: &ReviewArgs) -> anyhow::Result<ExitCode> {
     if review.approval.is_some() {
-        review.change.need_keys()?;
+        review.change.require_keys()?;
     }
-    let Compared { comparison, next, verified } = match review.change.compare(review.key_id.as_deref())? {
-        Ok(compared) => compared,
-        Err(refusal) => return Ok(refusal.print()),
+    let ComparisonOutcome { comparison, next, verified } = match review.change.compare(review.key_id.as_deref())? {
+        Ok(outcome) => outcome,
+        Err(rejection) => return Ok(rejection.print()),
     };
     let approved = match (&review.approval, &review.approvers) {
-        (Some(approval), Some(approvers)) if comparison.is_held() => {
+        (Some(approval), Some(approvers)) if comparison.needs_approval() => {
             let approvers = VerifyKeys::from_json(&files::read_text(approvers)?)?;
             let approval: Result<Approval, _> = serde_json::from_str(&files::read_text(approval)?);
             Some(approval.map_err(|error| ("bad_form", format!("not an approval: {error}"))).and_then(|approval| {
@@ -87,36 +87,36 @@ pub(super) fn review(review: &Review) -> anyhow::Result<ExitCode> {
         }
         _ => None,
     };
-    let by = match &approved {
+    let approver = match &approved {
         Some(Ok(approved)) => Some(approved.by.as_str()),
         // What is no risk needs nobody.
-        None if !comparison.is_held() => Some("auto"),
+        None if !comparison.needs_approval() => Some("auto"),
         _ => None,
     };
     if review.json {
-        let refused = approved.as_ref().and_then(|approved| approved.as_ref().err());
-        let refused = refused.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
-        let verdict = if by.is_some() { "publish" } else { "held" };
+        let approval_error = approved.as_ref().and_then(|approved| approved.as_ref().err());
+        let approval_error = approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
+        let verdict = if approver.is_some() { "publish" } else { "held" };
         let report = serde_json::json!({
-            "verdict": verdict, "approved_by": by, "approval_refused": refused, "verified": verified,
+            "verdict": verdict, "approved_by": approver, "approval_refused": approval_error, "verified": verified,
             "node": comparison.node, "live": comparison.live, "next": comparison.next,
             "risks": comparison.risks, "risks_sha256": comparison.risks_sha256(),
         });
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        print_risks(&comparison, by);
+        print_risks(&comparison, approver);
         if let Some(Err((reason, message))) = &approved {
             println!("the approval does not count ({reason}): {message}");
         }
     }
-    Ok(if by.is_some() { ExitCode::SUCCESS } else { ExitCode::from(HELD) })
+    Ok(if approver.is_some() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_HELD) })
 }
 
-fn print_risks(comparison: &Comparison, by: Option<&str>) {
+fn print_risks(comparison: &Comparison, approver: Option<&str>) {
     let Comparison { live, next, risks, .. } = comparison;
-    let verdict = match by {
+    let verdict = match approver {
         Some("auto") => "PUBLISH".to_owned(),
-        Some(by) => format!("PUBLISH, approved by {by}"),
+        Some(approver) => format!("PUBLISH, approved by {approver}"),
         None => "HELD".to_owned(),
     };
     println!("{verdict}: {} -> {}, {} risk(s)", live.revision, next.revision, risks.len());
@@ -125,50 +125,50 @@ fn print_risks(comparison: &Comparison, by: Option<&str>) {
         println!("{:<24} {}{rule}", risk.kind, risk.pair);
         println!("    before: {}\n    after:  {}", risk.before, risk.after);
     }
-    if by.is_none() {
+    if approver.is_none() {
         println!(
             "somebody other than its author must approve it: nova-policy approve --live A --next B --keys KEYS --key K --key-id ID -o F"
         );
     }
 }
 
-pub(super) fn approve(approve: &Approve) -> anyhow::Result<ExitCode> {
-    approve.change.need_keys()?;
-    let Compared { comparison, next, .. } = match approve.change.compare(None)? {
-        Ok(compared) => compared,
-        Err(refusal) => return Ok(refusal.print()),
+pub(super) fn approve(approve: &ApproveArgs) -> anyhow::Result<ExitCode> {
+    approve.change.require_keys()?;
+    let ComparisonOutcome { comparison, next, .. } = match approve.change.compare(None)? {
+        Ok(outcome) => outcome,
+        Err(rejection) => return Ok(rejection.print()),
     };
     let id = approve.key_id.as_str();
     let key = SigningKey::from_file(&approve.key)?;
     match review::approve(&comparison, &next, &key, id) {
         Ok(approval) => {
             files::write(&approve.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
-            if !files::is_standard(&approve.output) {
+            if !files::is_stdio(&approve.output) {
                 print_risks(&comparison, Some(id));
             }
             Ok(ExitCode::SUCCESS)
         }
-        Err(error) => Ok(Refusal { reason: error.reason(), message: error.to_string() }.print()),
+        Err(error) => Ok(Rejection { reason: error.reason(), message: error.to_string() }.print()),
     }
 }
 
 /// Why there is no comparison.
-struct Refusal {
+struct Rejection {
     reason: &'static str,
     message: String,
 }
 
-impl Refusal {
+impl Rejection {
     fn print(&self) -> ExitCode {
         let text = serde_json::json!({ "accepted": false, "reason": self.reason, "message": self.message });
         println!("{text}");
-        ExitCode::from(REFUSED)
+        ExitCode::from(EXIT_REJECTED)
     }
 }
 
-impl Change {
+impl ChangeArgs {
     /// An approval of bundles that anybody may have made would be worth nothing.
-    fn need_keys(&self) -> anyhow::Result<()> {
+    fn require_keys(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.keys.is_some(),
             "an approval is for bundles whose signatures were checked: add --keys FILE with the keys that may sign \
@@ -177,7 +177,7 @@ impl Change {
         Ok(())
     }
 
-    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<Result<Compared, Refusal>> {
+    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<Result<ComparisonOutcome, Rejection>> {
         let keys = match &self.keys {
             Some(path) => Some(VerifyKeys::from_json(&files::read_text(path)?)?),
             None => None,
@@ -186,29 +186,29 @@ impl Change {
             eprintln!("nova-policy: no signature was checked: give --keys");
         }
         let in_use = match &self.in_use {
-            Some(path) => Some(in_use(path)?),
+            Some(path) => Some(read_in_use(path)?),
             None => None,
         };
         let (live, next) = (files::read(&self.live)?, files::read(&self.next)?);
-        let trust = |bytes: &[u8], grace, path: &Path| {
-            check(bytes, keys.as_ref(), key_id, grace)
-                .map_err(|error| Refusal { reason: error.reason(), message: format!("{}: {error}", path.display()) })
+        let load = |bytes: &[u8], grace, path: &Path| {
+            load_bundle(bytes, keys.as_ref(), key_id, grace)
+                .map_err(|error| Rejection { reason: error.reason(), message: format!("{}: {error}", path.display()) })
         };
         // What is live may have expired: it is still what decides, or decided last.
-        let both = trust(&live, u64::MAX, &self.live).and_then(|live| Ok((live, trust(&next, 0, &self.next)?)));
-        let (live, verified_next) = match both {
-            Ok(both) => both,
-            Err(refusal) => return Ok(Err(refusal)),
+        let bundles = load(&live, u64::MAX, &self.live).and_then(|live| Ok((live, load(&next, 0, &self.next)?)));
+        let (live, verified_next) = match bundles {
+            Ok(bundles) => bundles,
+            Err(rejection) => return Ok(Err(rejection)),
         };
         Ok(match review::compare(&live, &verified_next, in_use.as_ref()) {
-            Ok(comparison) => Ok(Compared { comparison, next, verified: keys.is_some() }),
-            Err(error) => Err(Refusal { reason: error.reason(), message: error.to_string() }),
+            Ok(comparison) => Ok(ComparisonOutcome { comparison, next, verified: keys.is_some() }),
+            Err(error) => Err(Rejection { reason: error.reason(), message: error.to_string() }),
         })
     }
 }
 
 /// Verified for the node that the bundle itself names: a review compares what is for one node, whichever that is.
-fn check(
+fn load_bundle(
     bytes: &[u8],
     keys: Option<&VerifyKeys>,
     key_id: Option<&str>,
@@ -221,15 +221,15 @@ fn check(
 }
 
 /// An empty file most often is a log that was rotated away: it must not let everything be removed.
-fn in_use(path: &Path) -> anyhow::Result<InUse> {
-    let (text, shown) = (files::read_text(path)?, path.display());
+fn read_in_use(path: &Path) -> anyhow::Result<InUse> {
+    let (text, name) = (files::read_text(path)?, path.display());
     anyhow::ensure!(
         !text.trim().is_empty(),
-        "{shown} is empty, so nothing would count as in use: give a piece of the audit log, or leave --in-use out"
+        "{name} is empty, so nothing would count as in use: give a piece of the audit log, or leave --in-use out"
     );
-    let in_use = InUse::parse(&text).with_context(|| shown.to_string())?;
-    if in_use.unfinished() > 0 {
-        eprintln!("nova-policy: warning: {} half line(s) of {shown} do not count", in_use.unfinished());
+    let in_use = InUse::parse(&text).with_context(|| name.to_string())?;
+    if in_use.truncated_lines() > 0 {
+        eprintln!("nova-policy: warning: {} half line(s) of {name} do not count", in_use.truncated_lines());
     }
     Ok(in_use)
 }

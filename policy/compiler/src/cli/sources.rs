@@ -6,16 +6,16 @@ use std::process::ExitCode;
 use clap::Args;
 use nova_daemon::report::{self, Report};
 use nova_engine::data::NodeData;
-use nova_policy::compile::{Options, SourceText, compile_texts};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 
-use super::{MISTAKES, files};
+use super::{EXIT_INVALID, files};
 
 /// Largest file of certificates: far above any list of CAs.
-const MAX_PEM: u64 = 1024 * 1024;
+const MAX_PEM_BYTES: u64 = 1024 * 1024;
 
 /// The files every compile starts from.
 #[derive(Args)]
-pub(super) struct Sources {
+pub(super) struct SourceArgs {
     /// Rules; - is standard input, as for every file that is read
     #[arg(long)]
     rules: PathBuf,
@@ -28,13 +28,13 @@ pub(super) struct Sources {
 }
 
 /// A node's name as the supervisor's configuration takes it: no other is ever asked for.
-pub(super) fn node_id(text: &str) -> Result<String, String> {
-    let good = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
-    let fits = (1..=253).contains(&text.len()) && text.bytes().all(good);
-    if fits { Ok(text.to_owned()) } else { Err("write node.id of the supervisor: 1 to 253 of a-z 0-9 - .".to_owned()) }
+pub(super) fn parse_node_id(text: &str) -> Result<String, String> {
+    let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
+    let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
+    if is_valid { Ok(text.to_owned()) } else { Err("write node.id of the supervisor: 1 to 253 of a-z 0-9 - .".to_owned()) }
 }
 
-impl Sources {
+impl SourceArgs {
     /// Compiles for a node that somebody named, and says so when nothing runs there: most often the name is misspelt.
     pub(super) fn compile_for(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
         let compiled = self.compile(node)?;
@@ -50,16 +50,16 @@ impl Sources {
     /// Compiles for a node. The outer error is about reading, the inner one about what is written.
     fn compile(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
         let (rules, workloads) = (files::read(&self.rules)?, files::read(&self.workloads)?);
-        let folder = self.rules.parent().unwrap_or(Path::new(".")).to_owned();
-        let load = |name: &str| nova_daemon::files::read(&folder.join(name), MAX_PEM).map_err(Into::into);
-        let options = Options { node: node.to_owned(), lab: self.lab };
+        let dir = self.rules.parent().unwrap_or(Path::new(".")).to_owned();
+        let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES).map_err(Into::into);
+        let options = CompileOptions { node: node.to_owned(), lab: self.lab };
         let (rules_name, workloads_name) = (self.rules.display().to_string(), self.workloads.display().to_string());
-        let (rules, workloads) = match (report::text(&rules_name, &rules), report::text(&workloads_name, &workloads)) {
+        let (rules, workloads) = match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
             (Ok(rules), Ok(workloads)) => (rules, workloads),
             (rules, workloads) => {
-                let mut mistakes = rules.err().unwrap_or_default();
-                mistakes.append(workloads.err().unwrap_or_default());
-                return Ok(Err(mistakes));
+                let mut diagnostics = rules.err().unwrap_or_default();
+                diagnostics.append(workloads.err().unwrap_or_default());
+                return Ok(Err(diagnostics));
             }
         };
         Ok(compile_texts(
@@ -72,14 +72,14 @@ impl Sources {
 }
 
 /// Prints the mistakes.
-pub(super) fn mistakes(report: &Report) -> ExitCode {
+pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
     eprintln!("{report}");
     eprintln!("{} mistake(s), nothing was written", report.problems.len());
-    ExitCode::from(MISTAKES)
+    ExitCode::from(EXIT_INVALID)
 }
 
 /// `nova-policy lint`
-pub(super) fn lint(sources: &Sources, json: bool) -> anyhow::Result<ExitCode> {
+pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
     let compiled = sources.compile("")?;
     let report = compiled.err().unwrap_or_default();
     if json {
@@ -89,14 +89,14 @@ pub(super) fn lint(sources: &Sources, json: bool) -> anyhow::Result<ExitCode> {
     } else {
         println!("{report}");
     }
-    Ok(if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(MISTAKES) })
+    Ok(if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INVALID) })
 }
 
 /// `nova-policy compile`
-pub(super) fn compile(sources: &Sources, node: &str, output: Option<&Path>) -> anyhow::Result<ExitCode> {
+pub(super) fn compile(sources: &SourceArgs, node: &str, output: Option<&Path>) -> anyhow::Result<ExitCode> {
     let data = match sources.compile_for(node)? {
         Ok(data) => data,
-        Err(report) => return Ok(mistakes(&report)),
+        Err(report) => return Ok(print_diagnostics(&report)),
     };
     let text = serde_json::to_string_pretty(&serde_json::json!({ "nova": data }))?;
     match output {

@@ -9,7 +9,7 @@ use nova_model::host::Host;
 use crate::testing::{CASE_WORKLOADS, policy};
 
 /// Rules of one pair, none of which allows the request that is asked.
-const KINDS: [(&str, bool); 5] = [
+const RULE_VARIANTS: [(&str, bool); 5] = [
     ("http: {methods: [PUT]}, audit: true", true),
     ("http: {paths: [/b]}, audit: true", true),
     ("http: {methods: [PUT]}", false),
@@ -17,9 +17,9 @@ const KINDS: [(&str, bool); 5] = [
     ("http: {methods: [PUT]}, credential: k", false),
 ];
 
-fn rules(mix: usize) -> String {
+fn rules(mask: usize) -> String {
     let mut text = "credentials: [{name: k, form: bearer, hosts: [api.example.com], owner: o}]\nrules:\n".to_owned();
-    for (index, (kind, _)) in KINDS.iter().enumerate().filter(|(index, _)| mix >> index & 1 == 1) {
+    for (index, (kind, _)) in RULE_VARIANTS.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1) {
         text += &format!(
             "- {{id: r{index}, tenant: t, from: {{workload: x}}, to: {{external: api.example.com, port: 443}}, {kind}}}\n"
         );
@@ -28,29 +28,29 @@ fn rules(mix: usize) -> String {
 }
 
 #[test]
-fn a_miss_passes_only_when_every_rule_of_the_pair_is_audit_and_has_no_credential() {
+fn allows_mismatch_only_if_all_rules_audit() {
     let host = Host::parse("api.example.com").expect("a name");
-    let miss = Input::egress_request("x", &host, 443, "GET", &CanonicalPath::parse(b"/a").expect("a path"));
+    let unmatched = Input::egress_request("x", &host, 443, "GET", &CanonicalPath::parse(b"/a").expect("a path"));
     let mut evaluator = Evaluator::new();
-    for mix in 1..1 << KINDS.len() {
-        let policy = policy(&rules(mix), CASE_WORKLOADS, "node-1");
-        let harmless = KINDS.iter().enumerate().all(|(index, (_, harmless))| mix >> index & 1 == 0 || *harmless);
-        let got = evaluator.decide(&policy, &miss);
-        assert_eq!((got.allow, got.would_deny), (harmless, harmless), "{}", rules(mix));
-        let want = if harmless { DecisionReason::WouldDeny } else { DecisionReason::L7Mismatch };
+    for mask in 1..1 << RULE_VARIANTS.len() {
+        let policy = policy(&rules(mask), CASE_WORKLOADS, "node-1");
+        let audit_only = RULE_VARIANTS.iter().enumerate().all(|(index, (_, audit_only))| mask >> index & 1 == 0 || *audit_only);
+        let got = evaluator.decide(&policy, &unmatched);
+        assert_eq!((got.allow, got.would_deny), (audit_only, audit_only), "{}", rules(mask));
+        let want = if audit_only { DecisionReason::WouldDeny } else { DecisionReason::L7Mismatch };
         assert_eq!(got.reason, want);
         assert!(got.credential.is_empty());
-        let opaque = evaluator.decide(&policy, &miss.opaque());
+        let opaque = evaluator.decide(&policy, &unmatched.opaque());
         assert_eq!((opaque.allow, opaque.reason), (false, DecisionReason::NeedsOpaqueGrant), "bytes are never audited");
-        let stranger = Host::parse("other.example.com").expect("a name");
-        let none =
-            evaluator.decide(&policy, &Input::egress_request("x", &stranger, 443, "GET", &CanonicalPath::asterisk()));
-        assert_eq!((none.allow, none.reason), (false, DecisionReason::NoGrant), "no rule, no audit");
+        let unknown_host = Host::parse("other.example.com").expect("a name");
+        let no_rule =
+            evaluator.decide(&policy, &Input::egress_request("x", &unknown_host, 443, "GET", &CanonicalPath::asterisk()));
+        assert_eq!((no_rule.allow, no_rule.reason), (false, DecisionReason::NoGrant), "no rule, no audit");
     }
 }
 
 #[test]
-fn a_rule_in_audit_mode_that_matches_grants_like_any_other() {
+fn allows_matching_audit_rule() {
     let rules = "- {id: a, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, audit: true}\n";
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let host = Host::parse("api.example.com").expect("a name");
@@ -59,20 +59,20 @@ fn a_rule_in_audit_mode_that_matches_grants_like_any_other() {
 }
 
 #[test]
-fn audit_mode_lets_no_escaped_slash_through_unless_a_rule_of_the_pair_accepts_it() {
-    let rule = |id: &str, more: &str| {
+fn denies_escaped_slash_without_opt_in() {
+    let rule = |id: &str, extra: &str| {
         format!(
-            "- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: api.example.com, port: 443}}, http: {{paths: [/b]{more}}}, audit: true}}\n"
+            "- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: api.example.com, port: 443}}, http: {{paths: [/b]{extra}}}, audit: true}}\n"
         )
     };
     let host = Host::parse("api.example.com").expect("a name");
     let path = CanonicalPath::parse(b"/a%2Fb").expect("a path");
-    let asked = |rules: &[String]| {
+    let decide = |rules: &[String]| {
         let policy = policy(&rules.concat(), CASE_WORKLOADS, "node-1");
         let got = Evaluator::new().decide(&policy, &Input::egress_request("x", &host, 443, "GET", &path));
         (got.allow, got.reason)
     };
-    let (closed, open) = (rule("closed", ""), rule("open", ", encoded_slash: true"));
-    assert_eq!(asked(std::slice::from_ref(&closed)), (false, DecisionReason::EscapedSlash));
-    assert_eq!(asked(&[closed, open]), (true, DecisionReason::WouldDeny));
+    let (strict, lenient) = (rule("closed", ""), rule("open", ", encoded_slash: true"));
+    assert_eq!(decide(std::slice::from_ref(&strict)), (false, DecisionReason::EscapedSlash));
+    assert_eq!(decide(&[strict, lenient]), (true, DecisionReason::WouldDeny));
 }

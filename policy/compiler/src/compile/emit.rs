@@ -15,38 +15,38 @@ use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
 
 /// The data of `nodes`. Every rule is visited once, however many nodes there are.
-pub(super) fn data(
+pub(super) fn build_node_data(
     rules: &RuleSet,
     resolved: &[Resolved<'_>],
     table: &Table,
     nodes: &[&str],
 ) -> BTreeMap<String, NodeData> {
-    let mut all: Vec<NodeData> = nodes.iter().map(|node| empty(rules, table, node)).collect();
-    let homes = homes(table, nodes, &mut all);
-    let homes = |workload: &Workload| homes.get(workload.id.as_str()).map(Vec::as_slice).unwrap_or_default();
+    let mut node_data: Vec<NodeData> = nodes.iter().map(|node| base_node_data(rules, table, node)).collect();
+    let placements = place_workloads(table, nodes, &mut node_data);
+    let nodes_of = |workload: &Workload| placements.get(workload.id.as_str()).map(Vec::as_slice).unwrap_or_default();
     for resolved in resolved {
         let entry = rule_entry(resolved.rule, resolved.rank);
         for source in &resolved.sources {
-            for node in homes(source) {
-                let Some(data) = all.get_mut(*node) else { continue };
-                egress(data, resolved, source, &entry);
-                credential(data, rules, resolved.rule);
+            for node in nodes_of(source) {
+                let Some(data) = node_data.get_mut(*node) else { continue };
+                add_egress(data, resolved, source, &entry);
+                add_credential(data, rules, resolved.rule);
             }
         }
         for (target, port) in &resolved.targets {
-            for node in homes(target) {
-                let Some(data) = all.get_mut(*node) else { continue };
-                ingress(data, resolved, target, port, &entry);
+            for node in nodes_of(target) {
+                let Some(data) = node_data.get_mut(*node) else { continue };
+                add_ingress(data, resolved, target, port, &entry);
             }
         }
     }
-    for data in &mut all {
+    for data in &mut node_data {
         sort(data);
     }
-    all.into_iter().map(|data| (data.node.clone(), data)).collect()
+    node_data.into_iter().map(|data| (data.node.clone(), data)).collect()
 }
 
-fn empty(rules: &RuleSet, table: &Table, node: &str) -> NodeData {
+fn base_node_data(rules: &RuleSet, table: &Table, node: &str) -> NodeData {
     let encode = |der: &Vec<u8>| STANDARD.encode(der);
     let cas = rules.external_cas.iter();
     NodeData {
@@ -60,53 +60,53 @@ fn empty(rules: &RuleSet, table: &Table, node: &str) -> NodeData {
 }
 
 /// Notes every workload at its nodes, and returns where each one lives.
-fn homes<'a>(table: &'a Table, nodes: &[&str], all: &mut [NodeData]) -> BTreeMap<&'a str, Vec<usize>> {
-    let numbers: BTreeMap<&str, usize> = nodes.iter().enumerate().map(|(index, node)| (*node, index)).collect();
-    let mut homes: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+fn place_workloads<'a>(table: &'a Table, nodes: &[&str], node_data: &mut [NodeData]) -> BTreeMap<&'a str, Vec<usize>> {
+    let node_indices: BTreeMap<&str, usize> = nodes.iter().enumerate().map(|(index, node)| (*node, index)).collect();
+    let mut placements: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for row in &table.endpoints {
-        let here: Vec<usize> = match row.node.as_deref() {
-            Some(node) => numbers.get(node).copied().into_iter().collect(),
+        let indices: Vec<usize> = match row.node.as_deref() {
+            Some(node) => node_indices.get(node).copied().into_iter().collect(),
             // The file is for one node: whichever is asked for.
             None => (0..nodes.len()).collect(),
         };
         let workload = &row.endpoint.workload;
-        for node in here {
-            let Some(data) = all.get_mut(node) else { continue };
+        for node in indices {
+            let Some(data) = node_data.get_mut(node) else { continue };
             if data.workloads.insert(workload.id.to_string(), workload_entry(workload)).is_none() {
-                homes.entry(workload.id.as_str()).or_default().push(node);
+                placements.entry(workload.id.as_str()).or_default().push(node);
             }
         }
     }
-    homes
+    placements
 }
 
-fn credential(data: &mut NodeData, rules: &RuleSet, rule: &Rule) {
+fn add_credential(data: &mut NodeData, rules: &RuleSet, rule: &Rule) {
     let declared = rules.credentials.get_key_value(&rule.entry.credential);
     if let Some((name, entry)) = declared.filter(|(name, _)| !data.credentials.contains_key(*name)) {
         data.credentials.insert(name.clone(), entry.clone());
     }
 }
 
-fn egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, entry: &RuleEntry) {
+fn add_egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, entry: &RuleEntry) {
     let source = source.id.as_str();
     let egress = data.egress.entry(source.to_owned()).or_default();
     let mut targets = Vec::new();
     let rules = vec![entry.clone()];
-    let mut exact = |host: &str, port: u16| {
-        add(egress.exact.entry(format!("{host}:{port}")).or_default(), entry);
+    let mut add_exact = |host: &str, port: u16| {
+        add_rule(egress.exact.entry(format!("{host}:{port}")).or_default(), entry);
     };
     match &resolved.rule.to {
         Destination::Workload { .. } | Destination::Labels { .. } => {
             for (target, port) in &resolved.targets {
                 for name in target.names() {
-                    exact(&name, port.port);
+                    add_exact(&name, port.port);
                 }
                 targets.push(workload_target(resolved.rule, target, port));
             }
         }
         Destination::External { host, port, .. } => {
             match host {
-                HostPattern::Exact(host) => exact(host.as_str(), *port),
+                HostPattern::Exact(host) => add_exact(host.as_str(), *port),
                 HostPattern::Suffix(suffix) => {
                     egress.suffix.push(SuffixEntry { suffix: suffix.clone(), port: *port, rules });
                 }
@@ -157,37 +157,37 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
     })
 }
 
-fn ingress(data: &mut NodeData, resolved: &Resolved<'_>, target: &Workload, port: &Port, entry: &RuleEntry) {
+fn add_ingress(data: &mut NodeData, resolved: &Resolved<'_>, target: &Workload, port: &Port, entry: &RuleEntry) {
     let ports = data.ingress.entry(target.id.to_string()).or_default();
     let ingress: &mut IngressPort = ports.entry(port.name.to_string()).or_default();
     match &resolved.rule.from {
         Source::Workload(_) | Source::Labels(_) => {
             for source in &resolved.sources {
-                add(ingress.peer.entry(source.spiffe_id.to_string()).or_default(), entry);
+                add_rule(ingress.peer.entry(source.spiffe_id.to_string()).or_default(), entry);
             }
         }
-        Source::External { ca, name } => peer(ingress.external.entry(ca.clone()).or_default(), name, entry),
-        Source::Token(issuer) => add(ingress.jwt.entry(issuer.clone()).or_default(), entry),
+        Source::External { ca, name } => add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry),
+        Source::Token(issuer) => add_rule(ingress.jwt.entry(issuer.clone()).or_default(), entry),
         Source::Range(cidr) => ingress.cidr.push(IngressCidr { cidr: *cidr, rules: vec![entry.clone()] }),
     }
 }
 
-fn peer(peers: &mut ExternalPeers, name: &PeerPattern, entry: &RuleEntry) {
+fn add_external_peer(peers: &mut ExternalPeers, name: &PeerPattern, entry: &RuleEntry) {
     let rules = || vec![entry.clone()];
     match name {
-        PeerPattern::Uri(UriPattern::Exact(id)) => add(peers.exact.entry(id.to_string()).or_default(), entry),
+        PeerPattern::Uri(UriPattern::Exact(id)) => add_rule(peers.exact.entry(id.to_string()).or_default(), entry),
         PeerPattern::Uri(UriPattern::Prefix(prefix)) => {
             peers.prefix.push(PrefixEntry { prefix: prefix.clone(), rules: rules() });
         }
-        PeerPattern::Dns(HostPattern::Exact(host)) => add(peers.dns.entry(host.to_string()).or_default(), entry),
+        PeerPattern::Dns(HostPattern::Exact(host)) => add_rule(peers.dns.entry(host.to_string()).or_default(), entry),
         PeerPattern::Dns(HostPattern::Suffix(suffix)) => {
             peers.dns_suffix.push(DnsSuffix { suffix: suffix.clone(), rules: rules() });
         }
-        PeerPattern::CommonName(name) => add(peers.cn.entry(name.clone()).or_default(), entry),
+        PeerPattern::CommonName(name) => add_rule(peers.cn.entry(name.clone()).or_default(), entry),
     }
 }
 
-fn add(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
+fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
     // Two selectors of one rule may meet at one key.
     if rules.last().is_none_or(|last| last.rank != entry.rank) {
         rules.push(entry.clone());

@@ -6,12 +6,12 @@ use nova_model::{Port, Workload};
 use crate::rules::{Destination, Rule};
 
 /// What a rule with a parent proxy needs of the supervisor.
-const VIA: &str = "via";
+const FEATURE_VIA: &str = "via";
 
 pub(super) fn rule_entry(rule: &Rule, rank: u32) -> RuleEntry {
     let mut entry = RuleEntry { rank, ..rule.entry.clone() };
     if let Destination::External { via: Some(_), .. } = &rule.to {
-        entry.needs.push(VIA.to_owned());
+        entry.needs.push(FEATURE_VIA.to_owned());
     }
     entry
 }

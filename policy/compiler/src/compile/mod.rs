@@ -7,7 +7,7 @@ mod pairs;
 mod resolve;
 mod samples;
 
-pub use samples::samples;
+pub use samples::test_vectors;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::rules::{self, PemLoader, RuleSet};
 
 /// For whom to compile.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct CompileOptions {
     /// Node id: only workloads of this node get entries. Endpoints without a node belong to every node.
     pub node: String,
     /// A lab: loopback destinations are allowed.
@@ -39,13 +39,13 @@ pub struct SourceText<'a> {
 ///
 /// # Errors
 /// Every mistake with line, rule id and remedy.
-pub fn compile(rules: &RuleSet, table: &Table, options: &Options) -> Result<NodeData, Report> {
+pub fn compile(rules: &RuleSet, table: &Table, options: &CompileOptions) -> Result<NodeData, Report> {
     let mut report = Report::default();
-    let resolved = resolve::all(rules, table, &mut report);
+    let resolved = resolve::resolve_rules(rules, table, &mut report);
     pairs::check(&rules.file, &resolved, &mut report);
     report.sort();
     report.into_result()?;
-    let mut nodes = emit::data(rules, &resolved, table, &[&options.node]);
+    let mut nodes = emit::build_node_data(rules, &resolved, table, &[&options.node]);
     Ok(nodes.remove(&options.node).unwrap_or_default())
 }
 
@@ -55,12 +55,12 @@ pub fn compile(rules: &RuleSet, table: &Table, options: &Options) -> Result<Node
 /// Every mistake with line, rule id and remedy.
 pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, NodeData>, Report> {
     let mut report = Report::default();
-    let resolved = resolve::all(rules, table, &mut report);
+    let resolved = resolve::resolve_rules(rules, table, &mut report);
     pairs::check(&rules.file, &resolved, &mut report);
     report.sort();
     report.into_result()?;
     let nodes: BTreeSet<&str> = table.endpoints.iter().filter_map(|endpoint| endpoint.node.as_deref()).collect();
-    Ok(emit::data(rules, &resolved, table, &nodes.into_iter().collect::<Vec<_>>()))
+    Ok(emit::build_node_data(rules, &resolved, table, &nodes.into_iter().collect::<Vec<_>>()))
 }
 
 /// Parses and compiles in one go, and reports the mistakes of both files together.
@@ -70,19 +70,19 @@ pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, No
 pub fn compile_texts(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,
-    options: &Options,
+    options: &CompileOptions,
     load: PemLoader<'_>,
 ) -> Result<NodeData, Report> {
     let (table, mut report) = nova_model::parse_all(workloads.file, workloads.text, nova_model::DEV_TRUST_DOMAIN);
-    let table_is_good = report.is_empty();
+    let table_is_valid = report.is_empty();
     let (rules, rule_report) = rules::parse_all(rules.file, rules.text, options.lab, load);
     report.append(rule_report);
     // Unknown workloads are only worth a word when the table itself could be read.
-    let compiled = if table_is_good { compile(&rules, &table, options) } else { Err(Report::default()) };
+    let compiled = if table_is_valid { compile(&rules, &table, options) } else { Err(Report::default()) };
     match compiled {
         Ok(data) => report.into_result().map(|()| data),
-        Err(more) => {
-            report.append(more);
+        Err(compile_report) => {
+            report.append(compile_report);
             Err(report)
         }
     }

@@ -2,44 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use nova_daemon::report::{Problem, Report};
+use nova_daemon::report::{Diagnostic, Report};
 
 use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, Rule};
 
 /// Something that the rules of one pair must agree in: what it is called, and how it shows where a rule has it.
-struct Shared {
-    what: &'static str,
+struct SharedSetting {
+    name: &'static str,
     remedy: &'static str,
-    of: fn(&Rule) -> Option<String>,
+    value_of: fn(&Rule) -> Option<String>,
 }
 
-const SHARED: [Shared; 5] = [
-    Shared { what: "credential", remedy: "use one credential per pair", of: credential },
-    Shared {
-        what: "tls",
+const SHARED_SETTINGS: [SharedSetting; 5] = [
+    SharedSetting { name: "credential", remedy: "use one credential per pair", value_of: credential },
+    SharedSetting {
+        name: "tls",
         remedy: "use one tls mode per destination",
-        of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
+        value_of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
     },
-    Shared { what: "ca", remedy: "use one CA per destination", of: |rule| (!rule.entry.l4).then(|| ca(rule)) },
-    Shared { what: "via", remedy: "use one parent proxy per destination", of: via },
-    Shared {
-        what: "kind of requests",
+    SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: |rule| (!rule.entry.l4).then(|| ca(rule)) },
+    SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
+    SharedSetting {
+        name: "kind of requests",
         remedy: "use http or grpc for all rules of a destination",
-        of: |rule| (!rule.entry.l4).then(|| rule.grpc.to_string()),
+        value_of: |rule| (!rule.entry.l4).then(|| rule.grpc.to_string()),
     },
 ];
 
 /// Where in [`SHARED`] stands how TLS is treated.
-const TLS: usize = 1;
+const TLS_INDEX: usize = 1;
 
 /// The first rule of a pair that has each of [`SHARED`].
-type Firsts<'a> = [Option<&'a Rule>; SHARED.len()];
+type FirstRules<'a> = [Option<&'a Rule>; SHARED_SETTINGS.len()];
 
 /// Notes rules of one (source, external destination) that name different credentials, or another TLS mode, CA or proxy.
 /// Each is held against the first that has the thing, so many rules of one pair take no more time than many pairs.
 pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) {
-    let mut first: BTreeMap<(&str, &str, u16), Firsts<'_>> = BTreeMap::new();
+    let mut by_pair: BTreeMap<(&str, &str, u16), FirstRules<'_>> = BTreeMap::new();
     for current in resolved {
         let Destination::External { host, port, .. } = &current.rule.to else { continue };
         let name = match host {
@@ -47,47 +47,47 @@ pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) 
             HostPattern::Suffix(suffix) => suffix.as_str(),
         };
         for source in &current.sources {
-            let firsts = first.entry((source.id.as_str(), name, *port)).or_default();
-            for (shared, first) in SHARED.iter().zip(firsts) {
-                let Some(value) = (shared.of)(current.rule) else { continue };
+            let first_rules = by_pair.entry((source.id.as_str(), name, *port)).or_default();
+            for (setting, first) in SHARED_SETTINGS.iter().zip(first_rules) {
+                let Some(value) = (setting.value_of)(current.rule) else { continue };
                 match first {
                     None => *first = Some(current.rule),
-                    Some(other) if (shared.of)(other).as_ref() == Some(&value) => {}
-                    Some(other) => clash(file, current.rule, other, shared, report),
+                    Some(other) if (setting.value_of)(other).as_ref() == Some(&value) => {}
+                    Some(other) => report_conflict(file, current.rule, other, setting, report),
                 }
             }
         }
     }
-    overlapping(file, &first, report);
+    check_wildcard_overlap(file, &by_pair, report);
 }
 
 /// Notes rules that intercept beside others that do not, where a wildcard of the one covers the destination of the other: an app could
 /// not know what becomes of its TLS, since the path of each request decides which of them grants it.
-fn overlapping(file: &str, first: &BTreeMap<(&str, &str, u16), Firsts<'_>>, report: &mut Report) {
-    for ((source, name, port), firsts) in first {
-        let Some(rule) = firsts[TLS] else { continue };
+fn check_wildcard_overlap(file: &str, by_pair: &BTreeMap<(&str, &str, u16), FirstRules<'_>>, report: &mut Report) {
+    for ((source, name, port), first_rules) in by_pair {
+        let Some(rule) = first_rules[TLS_INDEX] else { continue };
         // A family starts with its dot, and so do those that contain it.
-        let wider = name.match_indices('.').filter(|(at, _)| *at > 0).map(|(at, _)| &name[at..]);
-        for family in wider {
-            let other = first.get(&(*source, family, *port)).and_then(|firsts| firsts[TLS]);
+        let suffixes = name.match_indices('.').filter(|(index, _)| *index > 0).map(|(index, _)| &name[index..]);
+        for suffix in suffixes {
+            let other = by_pair.get(&(*source, suffix, *port)).and_then(|first_rules| first_rules[TLS_INDEX]);
             if let Some(other) = other.filter(|other| other.intercept != rule.intercept) {
-                clash(file, rule, other, &SHARED[TLS], report);
+                report_conflict(file, rule, other, &SHARED_SETTINGS[TLS_INDEX], report);
             }
         }
     }
 }
 
-fn clash(file: &str, current: &Rule, other: &Rule, shared: &Shared, report: &mut Report) {
-    report.push(Problem {
+fn report_conflict(file: &str, current: &Rule, other: &Rule, setting: &SharedSetting, report: &mut Report) {
+    report.push(Diagnostic {
         file: file.to_owned(),
-        line: current.at.line,
-        column: current.at.column,
+        line: current.position.line,
+        column: current.position.column,
         subject: format!("rule {}", current.entry.id),
         message: format!(
             "rule {} (line {}) covers the same source and destination with another {}",
-            other.entry.id, other.at.line, shared.what
+            other.entry.id, other.position.line, setting.name
         ),
-        remedy: shared.remedy.to_owned(),
+        remedy: setting.remedy.to_owned(),
     });
 }
 

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use nova_daemon::report::{Problem, Report};
+use nova_daemon::report::{Diagnostic, Report};
 use nova_model::{Port, Table, Workload};
 
-use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, foreign_uri, refusal};
+use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, is_foreign_uri, incompatibility};
 
 /// Most (caller, callee) pairs of all rules together: selectors multiply, and every pair is an entry in some bundle.
 const MAX_PAIRS: usize = 2_000_000;
 /// Most bytes of rules in all those entries together, roughly: a rule of a thousand paths in each of them would fill any
 /// memory, and no node accepts a bundle of more than 64 MiB.
-const MAX_BYTES: usize = 2 << 30;
+const MAX_COMPILED_BYTES: usize = 2 << 30;
 
 /// An entry without texts, and what a text takes beside its length.
 const ENTRY_BYTES: usize = 250;
-const TEXT_BYTES: usize = 60;
+const STRING_OVERHEAD_BYTES: usize = 60;
 
 /// A rule with the workloads it speaks of. Lists are empty for sides that are not workloads.
 pub(super) struct Resolved<'a> {
@@ -26,17 +26,17 @@ pub(super) struct Resolved<'a> {
 }
 
 /// Resolves every rule; what cannot be resolved is in the report.
-pub(super) fn all<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report) -> Vec<Resolved<'a>> {
+pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report) -> Vec<Resolved<'a>> {
     let mut resolver =
         Resolver { file: &rules.file, table, by_tenant: BTreeMap::new(), by_label: BTreeMap::new(), report };
-    resolver.index();
+    resolver.build_indexes();
     let (mut pairs, mut bytes) = (0usize, 0usize);
-    let mut all = Vec::new();
+    let mut resolved_rules = Vec::new();
     for (rank, rule) in (0u32..).zip(&rules.rules) {
         let resolved = resolver.rule(rule, rank);
         let count = resolved.sources.len().max(1).saturating_mul(resolved.targets.len().max(1));
         pairs = pairs.saturating_add(count);
-        bytes = bytes.saturating_add(count.saturating_mul(weight(rule)));
+        bytes = bytes.saturating_add(count.saturating_mul(estimate_entry_size(rule)));
         if resolver.report.is_full() {
             break;
         }
@@ -45,21 +45,21 @@ pub(super) fn all<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report)
             resolver.fail(rule, message, "narrow its selectors, or split the table");
             break;
         }
-        if bytes > MAX_BYTES {
+        if bytes > MAX_COMPILED_BYTES {
             let message = "with this rule the file compiles to more than 2 GiB".to_owned();
             resolver.fail(rule, message, "narrow its selectors, list fewer paths, or split the table");
             break;
         }
-        all.push(resolved);
+        resolved_rules.push(resolved);
     }
-    all
+    resolved_rules
 }
 
 /// About how many bytes one entry of the rule takes.
-fn weight(rule: &Rule) -> usize {
+fn estimate_entry_size(rule: &Rule) -> usize {
     // Texts and numbers always have a JSON form, in which a comma or more stands beside each.
     let json = serde_json::to_string(&rule.entry).unwrap_or_default();
-    ENTRY_BYTES + json.len() + json.matches(',').count() * TEXT_BYTES
+    ENTRY_BYTES + json.len() + json.matches(',').count() * STRING_OVERHEAD_BYTES
 }
 
 struct Resolver<'a, 'r> {
@@ -73,7 +73,7 @@ struct Resolver<'a, 'r> {
 }
 
 impl<'a> Resolver<'a, '_> {
-    fn index(&mut self) {
+    fn build_indexes(&mut self) {
         for workload in self.table.endpoints.iter().map(|row| &row.endpoint.workload) {
             let workloads = self.by_tenant.entry(workload.tenant.as_str()).or_default();
             workloads.entry(workload.id.as_str()).or_insert(workload);
@@ -93,8 +93,8 @@ impl<'a> Resolver<'a, '_> {
             Source::Labels(labels) => self.labels(rule, labels, "from"),
             Source::Range(_) | Source::Token(_) => Vec::new(),
             Source::External { name, .. } => {
-                let ours = matches!(name, PeerPattern::Uri(uri) if !foreign_uri(uri, &self.table.trust_domain));
-                if ours {
+                let is_local = matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, &self.table.trust_domain));
+                if is_local {
                     let message =
                         format!("an external CA cannot speak for our trust domain {}", self.table.trust_domain);
                     self.fail(rule, message, "name a workload, or an identity of the CA's own domain");
@@ -112,10 +112,10 @@ impl<'a> Resolver<'a, '_> {
             for workload in found {
                 match workload.port(name.as_str()) {
                     Some(port) => {
-                        self.port_fits(rule, workload, port);
+                        self.check_port(rule, workload, port);
                         targets.push((workload, port));
                     }
-                    None => self.unknown_port(rule, workload, name.as_str()),
+                    None => self.report_unknown_port(rule, workload, name.as_str()),
                 }
             }
         }
@@ -138,7 +138,7 @@ impl<'a> Resolver<'a, '_> {
     }
 
     fn labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
-        let fits =
+        let has_labels =
             |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
         // The rarest label first: the others only narrow it.
         let mut rarest: &[&'a Workload] = &[];
@@ -149,7 +149,7 @@ impl<'a> Resolver<'a, '_> {
                 rarest = known;
             }
         }
-        let found: Vec<&'a Workload> = rarest.iter().copied().filter(fits).collect();
+        let found: Vec<&'a Workload> = rarest.iter().copied().filter(has_labels).collect();
         if labels.is_empty() {
             self.fail(rule, format!("{side}: an empty selector covers the whole tenant"), "name at least one label");
         } else if found.is_empty() {
@@ -158,7 +158,7 @@ impl<'a> Resolver<'a, '_> {
         found
     }
 
-    fn unknown_port(&mut self, rule: &Rule, workload: &Workload, name: &str) {
+    fn report_unknown_port(&mut self, rule: &Rule, workload: &Workload, name: &str) {
         let names: Vec<&str> = workload.ports.iter().map(|port| port.name.as_str()).collect();
         let remedy = if names.is_empty() {
             format!("give {} a port in its endpoint", workload.id)
@@ -169,17 +169,17 @@ impl<'a> Resolver<'a, '_> {
     }
 
     /// Which callers a port can tell apart depends on its mode and protocol.
-    fn port_fits(&mut self, rule: &Rule, workload: &Workload, port: &Port) {
-        if let Some((message, remedy)) = refusal(rule, port.mode, port.protocol) {
+    fn check_port(&mut self, rule: &Rule, workload: &Workload, port: &Port) {
+        if let Some((message, remedy)) = incompatibility(rule, port.mode, port.protocol) {
             self.fail(rule, format!("port {} of {} {message}", port.name, workload.id), remedy);
         }
     }
 
     fn fail(&mut self, rule: &Rule, message: String, remedy: impl Into<String>) {
-        self.report.push(Problem {
+        self.report.push(Diagnostic {
             file: self.file.to_owned(),
-            line: rule.at.line,
-            column: rule.at.column,
+            line: rule.position.line,
+            column: rule.position.column,
             subject: format!("rule {}", rule.entry.id),
             message,
             remedy: remedy.into(),

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use nova_engine::condition::ELSEWHERE;
-use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, Words};
-use nova_engine::engine::{MAX_VECTORS, Vector};
+use nova_engine::condition::UNMATCHED_ADDR;
+use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, StringSet};
+use nova_engine::engine::{MAX_VECTORS, TestVector};
 use nova_engine::input::{Input, Peer};
 use nova_engine::path::CanonicalPath;
 use nova_engine::{condition, reference};
@@ -14,47 +14,47 @@ use nova_proto::ids::SpiffeId;
 
 /// What is asked.
 #[derive(Default)]
-struct Inputs {
+struct SampleInputs {
     all: Vec<Input>,
     /// What takes engines longest, and how long: a node that decides it in time decides everything.
-    longest: Option<(usize, Input)>,
+    costliest: Option<(usize, Input)>,
 }
 
 /// The vectors of a node's data.
 #[must_use]
-pub fn samples(data: &NodeData) -> Vec<Vector> {
-    let mut inputs = Inputs::default();
+pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
+    let mut inputs = SampleInputs::default();
     for (source, egress) in &data.egress {
-        egress_inputs(source, egress, &mut inputs);
+        add_egress_inputs(source, egress, &mut inputs);
     }
     for (target, ports) in &data.ingress {
         for (name, port) in ports {
-            ingress_inputs(target, name, port, data, &mut inputs);
+            add_ingress_inputs(target, name, port, data, &mut inputs);
         }
     }
     // With more inputs than room, take them evenly from the whole table.
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
-    let longest = inputs.longest.map(|(_, input)| input);
-    longest
+    let costliest = inputs.costliest.map(|(_, input)| input);
+    costliest
         .into_iter()
         .chain(chosen)
         .map(|input| {
-            let want = reference::verdict(&reference::candidates(data, &input), &input);
-            Vector { input, want }
+            let want = reference::decide(&reference::candidates(data, &input), &input);
+            TestVector { input, want }
         })
         .collect()
 }
 
-fn egress_inputs(source: &str, egress: &Egress, inputs: &mut Inputs) {
+fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
     for (key, rules) in &egress.exact {
         let Some((host, port)) = key.rsplit_once(':') else { continue };
         let (Ok(host), Ok(port)) = (Host::parse(host), port.parse()) else { continue };
-        variants(&Input::egress_connect(source, &host, port), rules, inputs);
+        add_variants(&Input::egress_connect(source, &host, port), rules, inputs);
     }
     for entry in &egress.suffix {
         if let Ok(host) = Host::parse(&format!("sample{}", entry.suffix)) {
-            variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
+            add_variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
         }
         // The bare domain is not covered by its own wildcard.
         if let Ok(host) = Host::parse(&entry.suffix[1..]) {
@@ -63,7 +63,7 @@ fn egress_inputs(source: &str, egress: &Egress, inputs: &mut Inputs) {
     }
     for entry in &egress.cidr {
         let host = Host::from(entry.cidr.addr());
-        variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
+        add_variants(&Input::egress_connect(source, &host, entry.port), &entry.rules, inputs);
     }
     for entry in &egress.icmp {
         let ping = Input::egress_icmp(source, entry.cidr.addr(), "echo");
@@ -76,93 +76,93 @@ fn egress_inputs(source: &str, egress: &Egress, inputs: &mut Inputs) {
     }
 }
 
-fn ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeData, inputs: &mut Inputs) {
-    let connect = |peer: &Peer| Input::ingress_connect(target, name, peer, ELSEWHERE);
-    let mut ask = |peer: &Peer, rules: &[RuleEntry]| variants(&connect(peer), rules, inputs);
-    let outside = |ca: &str, id: SpiffeId| Peer::External { ca: ca.into(), id };
+fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeData, inputs: &mut SampleInputs) {
+    let connect = |peer: &Peer| Input::ingress_connect(target, name, peer, UNMATCHED_ADDR);
+    let mut add_peer = |peer: &Peer, rules: &[RuleEntry]| add_variants(&connect(peer), rules, inputs);
+    let external_peer = |ca: &str, id: SpiffeId| Peer::External { ca: ca.into(), id };
     for (id, rules) in &port.peer {
         let Ok(id) = SpiffeId::new(id) else { continue };
-        ask(&Peer::Own(id.clone()), rules);
+        add_peer(&Peer::Local(id.clone()), rules);
         // The same identity out of every other CA must count for nothing.
         for ca in data.external_cas.keys() {
-            ask(&outside(ca, id.clone()), &[]);
+            add_peer(&external_peer(ca, id.clone()), &[]);
         }
     }
     for (ca, peers) in &port.external {
         for (id, rules) in &peers.exact {
             let Ok(id) = SpiffeId::new(id) else { continue };
-            ask(&outside(ca, id), rules);
+            add_peer(&external_peer(ca, id), rules);
         }
         for entry in &peers.prefix {
             let Ok(id) = SpiffeId::new(format!("{}sample", entry.prefix)) else { continue };
-            ask(&outside(ca, id.clone()), &entry.rules);
-            ask(&Peer::Own(id), &[]);
+            add_peer(&external_peer(ca, id.clone()), &entry.rules);
+            add_peer(&Peer::Local(id), &[]);
         }
-        let named = |dns: Option<Host>, cn: Option<&str>| {
+        let named_peer = |dns: Option<Host>, cn: Option<&str>| {
             let (dns, cn) = (dns.into_iter().collect(), cn.map(Into::into));
             Peer::Named { ca: ca.as_str().into(), id: None, dns, cn }
         };
         for (host, rules) in &peers.dns {
-            ask(&named(Host::parse(host).ok(), None), rules);
+            add_peer(&named_peer(Host::parse(host).ok(), None), rules);
             // A DNS name is no common name.
-            ask(&named(None, Some(host)), &[]);
+            add_peer(&named_peer(None, Some(host)), &[]);
         }
         for entry in &peers.dns_suffix {
-            ask(&named(Host::parse(&format!("sample{}", entry.suffix)).ok(), None), &entry.rules);
-            ask(&named(Host::parse(&entry.suffix[1..]).ok(), None), &[]);
+            add_peer(&named_peer(Host::parse(&format!("sample{}", entry.suffix)).ok(), None), &entry.rules);
+            add_peer(&named_peer(Host::parse(&entry.suffix[1..]).ok(), None), &[]);
         }
         for (cn, rules) in &peers.cn {
-            ask(&named(None, Some(cn)), rules);
+            add_peer(&named_peer(None, Some(cn)), rules);
         }
     }
     for entry in &port.cidr {
         let input = Input::ingress_connect(target, name, &Peer::Anonymous, entry.cidr.addr());
-        variants(&input, &entry.rules, inputs);
+        add_variants(&input, &entry.rules, inputs);
     }
     for rules in port.jwt.values() {
-        variants(&connect(&Peer::Anonymous), rules, inputs);
+        add_variants(&connect(&Peer::Anonymous), rules, inputs);
     }
     inputs.all.push(connect(&Peer::Anonymous));
 }
 
 /// All three phases of a pair, and for every rule a request that it allows and one outside of each of its conditions.
-fn variants(connect: &Input, rules: &[RuleEntry], inputs: &mut Inputs) {
-    let Ok(elsewhere) = CanonicalPath::parse(b"/no/rule/names/this;x") else { return };
-    let inside = |rule: &RuleEntry| {
-        let request = connect.request("GET", &elsewhere);
-        condition::ALL.iter().fold(request, |input, condition| condition.inside(rule, input))
+fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs) {
+    let Ok(unmatched_path) = CanonicalPath::parse(b"/no/rule/names/this;x") else { return };
+    let matching_input = |rule: &RuleEntry| {
+        let request = connect.request("GET", &unmatched_path);
+        condition::ALL.iter().fold(request, |input, condition| condition.satisfy(rule, input))
     };
     let first = inputs.all.len();
-    let mut asked = vec![connect.clone(), connect.opaque(), connect.request("NOVA-SAMPLE", &elsewhere)];
+    let mut candidates = vec![connect.clone(), connect.opaque(), connect.request("NOVA-SAMPLE", &unmatched_path)];
     for rule in rules.iter().take(8) {
-        let inside = inside(rule);
-        asked.extend([inside.connect(), inside.opaque(), inside.bare()]);
-        asked.extend(condition::ALL.iter().flat_map(|condition| condition.outside(rule, &inside)));
-        asked.push(inside);
+        let matching = matching_input(rule);
+        candidates.extend([matching.connect(), matching.opaque(), matching.without_extras()]);
+        candidates.extend(condition::ALL.iter().flat_map(|condition| condition.variations(rule, &matching)));
+        candidates.push(matching);
     }
-    for input in asked {
+    for input in candidates {
         // Rules of one pair have much in common.
         if !inputs.all[first..].contains(&input) {
             inputs.all.push(input);
         }
     }
-    if let Some((effort, rule, segments)) = longest(rules)
-        && inputs.longest.as_ref().is_none_or(|(most, _)| effort > *most)
+    if let Some((cost, rule, segments)) = costliest_request(rules)
+        && inputs.costliest.as_ref().is_none_or(|(max_cost, _)| cost > *max_cost)
         && let Ok(path) = CanonicalPath::parse("/a".repeat(segments).as_bytes())
     {
-        inputs.longest = Some((effort, inside(rule).with_path(&path)));
+        inputs.costliest = Some((cost, matching_input(rule).with_path(&path)));
     }
 }
 
 /// The request of a pair for which engines have most to compare: how much, a rule that has its method, and how many segments its path
 /// has. Counted in segments, a pattern takes them two more than it has, and a rule ten.
-fn longest(rules: &[RuleEntry]) -> Option<(usize, &RuleEntry, usize)> {
-    let mut efforts: BTreeMap<(&Words, usize), (usize, &RuleEntry)> = BTreeMap::new();
+fn costliest_request(rules: &[RuleEntry]) -> Option<(usize, &RuleEntry, usize)> {
+    let mut costs: BTreeMap<(&StringSet, usize), (usize, &RuleEntry)> = BTreeMap::new();
     for rule in rules {
         for segments in rule.compared_lengths().chain([1]) {
-            efforts.entry((&rule.methods, segments)).or_insert((0, rule)).0 += segments + 2;
+            costs.entry((&rule.methods, segments)).or_insert((0, rule)).0 += segments + 2;
         }
     }
-    let longest = efforts.into_iter().max_by_key(|(_, (effort, _))| *effort);
-    longest.map(|((_, segments), (effort, rule))| (effort + 10 * rules.len(), rule, segments))
+    let costliest = costs.into_iter().max_by_key(|(_, (cost, _))| *cost);
+    costliest.map(|((_, segments), (cost, rule))| (cost + 10 * rules.len(), rule, segments))
 }

@@ -10,20 +10,20 @@ const CREDENTIALS: &str = "credentials:
 - {name: l, form: header, header: x-api-key, hosts: [a.example.com, b.example.com], owner: security}
 ";
 
-fn mistakes(rules: &str, workloads: &str) -> String {
+fn compile_errors(rules: &str, workloads: &str) -> String {
     data(rules, workloads, "node-1").expect_err(rules).to_string()
 }
 
 /// One rule in a list, with a wrong part.
-fn refused(rule: &str, want: &str) {
+fn assert_rejected(rule: &str, want: &str) {
     let text = format!("rules:\n- {{id: r, tenant: t, {rule}}}\n{CREDENTIALS}");
-    let got = mistakes(&text, CASE_WORKLOADS);
+    let got = compile_errors(&text, CASE_WORKLOADS);
     assert!(got.contains(want), "{rule}: wanted {want:?} in\n{got}");
     assert!(got.starts_with("rules.yaml:2:") && got.contains("remedy: "), "{got}");
 }
 
 #[test]
-fn metadata_services_of_every_cloud_are_refused_as_destinations() {
+fn rejects_cloud_metadata_destinations() {
     for range in [
         "169.254.169.254/32",
         "168.63.129.16/32",
@@ -38,17 +38,17 @@ fn metadata_services_of_every_cloud_are_refused_as_destinations() {
         "fd00:c1::a9fe:a9fe/128",
         "fd00:a9fe::/32",
     ] {
-        refused(&format!("from: {{workload: x}}, to: {{cidr: '{range}', port: 80}}"), "metadata");
+        assert_rejected(&format!("from: {{workload: x}}, to: {{cidr: '{range}', port: 80}}"), "metadata");
         let addresses = format!("to: {{external: a.example.com, port: 80, addresses: ['{range}']}}");
-        refused(&format!("from: {{workload: x}}, {addresses}"), "metadata");
+        assert_rejected(&format!("from: {{workload: x}}, {addresses}"), "metadata");
     }
 }
 
 #[test]
-fn workloads_that_share_an_identity_or_have_the_name_of_something_else_are_refused() {
-    let table = |id: &str, more: &str| {
+fn rejects_shared_identity_or_reserved_name() {
+    let table = |id: &str, extra: &str| {
         format!(
-            "trust_domain: n\nendpoints:\n- {{workload_id: x, tenant: t, pod_uid: p, workload_ip: 10.0.0.1}}\n- {{workload_id: {id}, tenant: t, pod_uid: q, workload_ip: 10.0.0.2{more}}}\n"
+            "trust_domain: n\nendpoints:\n- {{workload_id: x, tenant: t, pod_uid: p, workload_ip: 10.0.0.1}}\n- {{workload_id: {id}, tenant: t, pod_uid: q, workload_ip: 10.0.0.2{extra}}}\n"
         )
     };
     let rules = "rules: []\n";
@@ -66,24 +66,24 @@ fn workloads_that_share_an_identity_or_have_the_name_of_something_else_are_refus
         (table("'10'", ""), "reads like a number"),
         (table("'0x7f'", ""), "reads like a number"),
     ] {
-        let got = mistakes(rules, &table);
+        let got = compile_errors(rules, &table);
         assert!(got.contains(want) && got.contains(":4:"), "wanted {want:?} in\n{got}");
     }
 }
 
 #[test]
-fn a_selector_with_a_bad_label_is_one_mistake_and_never_a_wider_selector() {
+fn rejects_selector_with_invalid_label() {
     for labels in ["{app: '*'}", "{app: [x]}", "{app: x, 'a b': c}", "[app]", "{'': x}"] {
         let rules = format!(
             "rules:\n- {{id: r, tenant: t, from: {{labels: {labels}}}, to: {{workload: service-a, port: https}}}}\n"
         );
-        let got = mistakes(&rules, CASE_WORKLOADS);
+        let got = compile_errors(&rules, CASE_WORKLOADS);
         assert!(got.lines().count() == 1 && got.contains("label"), "{labels}: {got}");
     }
 }
 
 #[test]
-fn rules_that_open_too_much_or_can_never_match_are_refused() {
+fn rejects_overbroad_or_unmatchable_rules() {
     let a = "to: {workload: service-a, port: https}";
     for (rule, want) in [
         (format!("from: {{workload: nobody}}, {a}"), "rule r: from: unknown workload \"nobody\" in tenant \"t\""),
@@ -195,24 +195,24 @@ fn rules_that_open_too_much_or_can_never_match_are_refused() {
         (format!("from: {{workload: x}}, {a}, tls: originate"), "only belongs to rules to an external host"),
     ] {
         if !want.is_empty() {
-            refused(&rule, want);
+            assert_rejected(&rule, want);
         }
     }
 }
 
 #[test]
-fn an_external_ca_may_not_be_given_our_trust_domain() {
+fn rejects_external_ca_for_local_domain() {
     let text = "external_cas: [{name: p, pem_file: p}]\nrules:\n- {id: r, tenant: t, from: {external_ca: p, uri: 'spiffe://n/*'}, to: {workload: service-a, port: https}}\n";
     assert!(
-        mistakes(text, CASE_WORKLOADS)
+        compile_errors(text, CASE_WORKLOADS)
             .contains("rules.yaml:3:3: rule r: an external CA cannot speak for our trust domain n")
     );
     let text = "external_cas: [{name: p, pem: 'hello'}]\nrules: []\n";
-    assert!(mistakes(text, CASE_WORKLOADS).contains("no certificate in it"));
+    assert!(compile_errors(text, CASE_WORKLOADS).contains("no certificate in it"));
 }
 
 #[test]
-fn all_mistakes_of_both_files_come_at_once_in_order() {
+fn reports_all_diagnostics_in_order() {
     let rules = "
 rules:
 - {id: UPPER, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
@@ -220,7 +220,7 @@ rules:
 - {id: a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 - {tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 ";
-    let got = mistakes(rules, CASE_WORKLOADS);
+    let got = compile_errors(rules, CASE_WORKLOADS);
     let lines: Vec<&str> = got.lines().collect();
     assert_eq!(lines.len(), 4, "{got}");
     for (line, want) in lines.iter().zip(["rules.yaml:3:", "rules.yaml:5:", "rules.yaml:6:", "rules.yaml:4:"]) {
@@ -233,7 +233,7 @@ endpoints:
 - {workload_id: z, tenant: t, pod_uid: pod-z, workload_ip: 10.0.0.1, ports: [{name: a, port: 70000, mode: mtsl}, {name: b, port: 1, mode: tcp}, {name: b, port: 1, mode: tcp}]}
 - {workload_id: w, tenant: t, pod_uid: ../x, workload_ip: 224.0.0.1, boot_token: abc, color: red}
 ";
-    let got = mistakes(rules, workloads);
+    let got = compile_errors(rules, workloads);
     for want in [
         "endpoints.yaml:3:",
         "generation \"0\"",
@@ -258,7 +258,7 @@ endpoints:
 }
 
 #[test]
-fn two_rules_of_one_pair_may_not_differ_in_credential_tls_or_ca() {
+fn rejects_conflicting_rules_for_one_pair() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
     for (one, two, want) in [
         ("credential: k", "credential: l", "with another credential"),
@@ -268,37 +268,37 @@ fn two_rules_of_one_pair_may_not_differ_in_credential_tls_or_ca() {
         let text = format!(
             "rules:\n- {{id: a, tenant: t, {pair}, {one}}}\n- {{id: b, tenant: t, {pair}, {two}}}\n{CREDENTIALS}"
         );
-        let got = mistakes(&text, CASE_WORKLOADS);
+        let got = compile_errors(&text, CASE_WORKLOADS);
         assert!(got.starts_with("rules.yaml:3:3: rule b: rule a (line 2)") && got.contains(want), "{got}");
     }
-    let good =
+    let valid =
         format!("rules:\n- {{id: a, tenant: t, {pair}, credential: k}}\n- {{id: b, tenant: t, {pair}}}\n{CREDENTIALS}");
-    assert!(data(&good, CASE_WORKLOADS, "node-1").is_ok());
+    assert!(data(&valid, CASE_WORKLOADS, "node-1").is_ok());
 }
 
 #[test]
-fn rules_whose_hosts_overlap_intercept_all_or_none() {
+fn rejects_mixed_interception_on_overlap() {
     let rule = |id: &str, from: &str, host: &str, port: u16, tls: &str| {
         let http = if tls == "passthrough" { "" } else { "http: {methods: [GET]}, " };
         format!(
             "- {{id: {id}, tenant: t, from: {{workload: {from}}}, to: {{external: '{host}', port: {port}}}, {http}tls: {tls}}}\n"
         )
     };
-    let compiled = |two: [(&str, u16, &str); 2], from: &str| {
-        let [(one, port, tls), (other, other_port, other_tls)] = two;
+    let compiled = |destinations: [(&str, u16, &str); 2], from: &str| {
+        let [(one, port, tls), (other, other_port, other_tls)] = destinations;
         let first = rule("a", "x", one, port, tls);
         data(&format!("rules:\n{first}{}", rule("b", from, other, other_port, other_tls)), CASE_WORKLOADS, "node-1")
     };
-    for two in [
+    for destinations in [
         [("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "none")],
         [("api.ex.test", 443, "none"), ("*.ex.test", 443, "intercept")],
         [("*.ex.test", 443, "originate"), ("a.b.c.ex.test", 443, "intercept")],
         [("*.ex.test", 443, "intercept"), ("*.b.ex.test", 443, "originate")],
     ] {
-        let got = compiled(two, "x").expect_err("refused").to_string();
-        assert!(got.contains("covers the same source and destination with another tls"), "{two:?}: {got}");
+        let got = compiled(destinations, "x").expect_err("refused").to_string();
+        assert!(got.contains("covers the same source and destination with another tls"), "{destinations:?}: {got}");
     }
-    for (two, from) in [
+    for (destinations, from) in [
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "intercept")], "x"),
         // Who pins its certificate is left out of interception by name.
         ([("*.ex.test", 443, "intercept"), ("pinned.ex.test", 443, "passthrough")], "x"),
@@ -309,12 +309,12 @@ fn rules_whose_hosts_overlap_intercept_all_or_none() {
         ([("*.ex.test", 443, "intercept"), ("apiex.test", 443, "none")], "x"),
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "none")], "service-a"),
     ] {
-        assert!(compiled(two, from).is_ok(), "{two:?} of {from}: {:?}", compiled(two, from));
+        assert!(compiled(destinations, from).is_ok(), "{destinations:?} of {from}: {:?}", compiled(destinations, from));
     }
 }
 
 #[test]
-fn hostile_files_cost_no_more_than_their_length() {
+fn bounds_diagnostics_for_hostile_input() {
     let long = "a".repeat(10_000_000);
     for text in [
         format!("- {{id: {long}}}\n"),
@@ -328,13 +328,13 @@ fn hostile_files_cost_no_more_than_their_length() {
         format!("- ? {long}\n  : 1\n"),
         format!("- ? {long}\n  : 1\n  ? {long}\n  : 1\n"),
     ] {
-        let got = mistakes(&text, CASE_WORKLOADS);
+        let got = compile_errors(&text, CASE_WORKLOADS);
         assert!(got.len() < 20_000, "{} bytes", got.len());
     }
 }
 
 #[test]
-fn the_same_input_gives_the_same_bytes_and_only_this_nodes_workloads() {
+fn emits_deterministic_per_node_data() {
     let json = |node| serde_json::to_string(&data(CASE_RULES, CASE_WORKLOADS, node).expect("compiles")).expect("json");
     assert_eq!(json("node-1"), json("node-1"));
     let one = data(CASE_RULES, CASE_WORKLOADS, "node-1").expect("compiles");
@@ -349,7 +349,7 @@ fn the_same_input_gives_the_same_bytes_and_only_this_nodes_workloads() {
 }
 
 #[test]
-fn selectors_cannot_multiply_without_bound() {
+fn bounds_selector_expansion() {
     use std::fmt::Write;
     let mut workloads = "endpoints:\n".to_owned();
     for index in 0..1000 {
@@ -362,18 +362,18 @@ fn selectors_cannot_multiply_without_bound() {
     let rule = |id: &str| {
         format!("- {{id: {id}, tenant: t, from: {{labels: {{a: b}}}}, to: {{labels: {{a: b}}, port: web}}}}\n")
     };
-    let got = mistakes(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
+    let got = compile_errors(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
     assert!(got.starts_with("rules.yaml:3:3: rule c: with this rule the file covers more than"), "{got}");
     // A million pairs are allowed, but not with a megabyte of paths in each.
     let paths: String = (0..1000).map(|path| format!("/{}{path}, ", "p".repeat(1000))).collect();
     let heavy = rule("a").replace("port: web}}", &format!("port: web}}, http: {{paths: [{paths}]}}}}"));
     let workloads = workloads.replace("mode: mtls", "mode: mtls, protocol: http");
-    let got = mistakes(&heavy, &workloads);
+    let got = compile_errors(&heavy, &workloads);
     assert!(got.starts_with("rules.yaml:1:3: rule a: with this rule the file compiles to more than 2 GiB"), "{got}");
 }
 
 #[test]
-fn too_many_of_anything_is_refused_with_a_reason() {
+fn rejects_input_over_limits() {
     let rule = "- {id: r, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}\n";
     let keys: String = (0..2000).map(|key| format!("k{key}: 1, ")).collect();
     let labels: String = (0..2000).map(|key| format!("\"l{key}\": a, ")).collect();
@@ -386,13 +386,13 @@ fn too_many_of_anything_is_refused_with_a_reason() {
         (rule.replace("id: r", "id: \"r\\u2028\""), "rule id"),
         (rule.replace("id: r", "id: r_"), "rule id"),
     ] {
-        let got = mistakes(&text, CASE_WORKLOADS);
+        let got = compile_errors(&text, CASE_WORKLOADS);
         assert!(got.contains(want), "wanted {want:?} in {}", &got[..got.len().min(400)]);
     }
 }
 
 #[test]
-fn the_vectors_start_with_the_request_that_takes_an_engine_longest() {
+fn puts_costliest_vector_first() {
     let rule = |id: &str, host: &str, http: &str| {
         format!(
             "- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}, http: {{{http}}}}}\n"
@@ -404,7 +404,7 @@ fn the_vectors_start_with_the_request_that_takes_an_engine_longest() {
         rule("c", "b.test", "methods: [POST], paths: [/user, '/a/*/c/*', '/b/*/c/*', '/*/b']"),
         rule("d", "c.test", "methods: [GET], paths: [/user, '/a/*/c/*/e/**']"),
     ];
-    let vectors = super::samples(&data(&rules.concat(), CASE_WORKLOADS, "node-1").expect("compiles"));
+    let vectors = super::test_vectors(&data(&rules.concat(), CASE_WORKLOADS, "node-1").expect("compiles"));
     let first = &vectors[0].input;
     assert_eq!((first.dest_host(), first.method(), first.path()), (Some("b.test"), Some("POST"), Some("/a/a/a/a")));
 }
@@ -413,12 +413,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn no_text_makes_the_parsers_panic(
-        noise in "[-a-z:{}\\[\\]\"'|>&*!#%@`,?~ \n\t0-9\u{85}\u{2028}]{0,80}", at in any::<prop::sample::Index>(),
+    fn never_panics_on_arbitrary_text(
+        noise in "[-a-z:{}\\[\\]\"'|>&*!#%@`,?~ \n\t0-9\u{85}\u{2028}]{0,80}", index in any::<prop::sample::Index>(),
     ) {
         for base in [CASE_RULES, CASE_WORKLOADS] {
-            let at = at.index(base.len());
-            let mixed = match base.split_at_checked(at) {
+            let index = index.index(base.len());
+            let mixed = match base.split_at_checked(index) {
                 Some((before, after)) => format!("{before}{noise}{after}"),
                 None => noise.clone(),
             };
@@ -429,7 +429,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_maps_and_endpoints_changes_no_byte(seed in any::<u64>()) {
+    fn ignores_key_and_endpoint_order(seed in any::<u64>()) {
         let text = |rules: &str, workloads: &str, node: &str| {
             serde_json::to_string(&data(rules, workloads, node).expect("compiles")).expect("json")
         };
@@ -446,14 +446,14 @@ fn shuffled(text: &str, seed: u64, endpoints: bool) -> String {
     let mut root = nova_model::yaml::parse("f.yaml", text, &mut report).expect("YAML");
     let mut state = seed | 1;
     shuffle(&mut root, &mut state, endpoints);
-    flow(&root)
+    to_flow_yaml(&root)
 }
 
 fn shuffle(node: &mut nova_model::yaml::Node, state: &mut u64, lists: bool) {
     fn swap<T>(items: &mut [T], state: &mut u64) {
-        for at in (1..items.len()).rev() {
+        for index in (1..items.len()).rev() {
             *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            items.swap(at, usize::try_from(*state >> 33).unwrap_or(0) % (at + 1));
+            items.swap(index, usize::try_from(*state >> 33).unwrap_or(0) % (index + 1));
         }
     }
     match &mut node.value {
@@ -471,18 +471,18 @@ fn shuffle(node: &mut nova_model::yaml::Node, state: &mut u64, lists: bool) {
     }
 }
 
-fn flow(node: &nova_model::yaml::Node) -> String {
+fn to_flow_yaml(node: &nova_model::yaml::Node) -> String {
     match &node.value {
         nova_model::yaml::Value::Scalar { text, plain: true } if !text.contains(['*', ':', ',', '[', '{']) => {
             text.clone()
         }
         nova_model::yaml::Value::Scalar { text, .. } => format!("{text:?}"),
-        nova_model::yaml::Value::List(items) => format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", ")),
+        nova_model::yaml::Value::List(items) => format!("[{}]", items.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", ")),
         nova_model::yaml::Value::Map(members) => {
-            let one = |(name, _, node): &(String, nova_model::yaml::Position, nova_model::yaml::Node)| {
-                format!("{name}: {}", flow(node))
+            let format_member = |(name, _, node): &(String, nova_model::yaml::Position, nova_model::yaml::Node)| {
+                format!("{name}: {}", to_flow_yaml(node))
             };
-            format!("{{{}}}", members.iter().map(one).collect::<Vec<_>>().join(", "))
+            format!("{{{}}}", members.iter().map(format_member).collect::<Vec<_>>().join(", "))
         }
     }
 }

@@ -3,15 +3,15 @@
 //! The signed text is rebuilt from the bundles at hand, never read from the file. What the file says beside the signature
 //! only helps to say why a signature does not fit.
 
-use nova_bundle::detached::Detached;
-use nova_bundle::{BundleError, DetachedError, SigningKey, VerifyKeys, detached, token_of};
+use nova_bundle::detached::DetachedSignature;
+use nova_bundle::{BundleError, DetachedError, SigningKey, VerifyKeys, detached, extract_token};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::Comparison;
 
 /// Set apart from every other thing that such a key may sign.
-const TYPE: &str = "nova-approval+jws";
+const JWS_TYPE: &str = "nova-approval+jws";
 
 /// The file that `approve` writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,10 +43,10 @@ pub struct Approved {
 pub enum ApprovalError {
     /// Nothing is held.
     #[error("nothing is held: publish it")]
-    NothingHeld,
+    NotNeeded,
     /// The author of a bundle cannot approve it.
     #[error("key {0} signed the bundle itself: somebody else must approve it")]
-    Author(String),
+    SelfApproval(String),
     /// The key is of another kind.
     #[error("key {0} is neither ES256 nor EdDSA")]
     Algorithm(String),
@@ -71,16 +71,16 @@ pub enum ApprovalError {
     },
     /// It is about another bundle.
     #[error("approved for another bundle ({0})")]
-    OtherBundle(String),
+    BundleMismatch(String),
     /// It is about another node.
     #[error("approved for node {0}")]
-    OtherNode(String),
+    NodeMismatch(String),
     /// The risks are not those that were looked at.
     #[error("the risks are not those that were approved; look at them again and approve them")]
-    OtherRisks,
+    RisksMismatch,
     /// Not a detached JWS of ours.
     #[error("not an approval: {0}")]
-    Form(&'static str),
+    Malformed(&'static str),
     /// The bundle's own signature cannot be read.
     #[error("the signature of the next bundle cannot be read")]
     Bundle(#[source] BundleError),
@@ -91,17 +91,17 @@ impl ApprovalError {
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::NothingHeld => "nothing_held",
-            Self::Author(_) => "author",
+            Self::NotNeeded => "nothing_held",
+            Self::SelfApproval(_) => "author",
             Self::Algorithm(_) => "key_algorithm",
             Self::UnknownApprover(_) => "unknown_approver",
             Self::Key(..) => "bad_key",
             Self::Signature(_) => "bad_signature",
             Self::Stale { .. } => "stale",
-            Self::OtherBundle(_) => "other_bundle",
-            Self::OtherNode(_) => "other_node",
-            Self::OtherRisks => "other_risks",
-            Self::Form(_) => "bad_form",
+            Self::BundleMismatch(_) => "other_bundle",
+            Self::NodeMismatch(_) => "other_node",
+            Self::RisksMismatch => "other_risks",
+            Self::Malformed(_) => "bad_form",
             Self::Bundle(_) => "bad_bundle",
         }
     }
@@ -110,7 +110,7 @@ impl ApprovalError {
 impl From<DetachedError> for ApprovalError {
     fn from(error: DetachedError) -> Self {
         match error {
-            DetachedError::Form(what) => Self::Form(what),
+            DetachedError::Malformed(detail) => Self::Malformed(detail),
             DetachedError::UnknownKey(id) => Self::UnknownApprover(id),
             DetachedError::Key(id, error) => Self::Key(id, error),
             DetachedError::Algorithm(id) => Self::Algorithm(id),
@@ -121,15 +121,15 @@ impl From<DetachedError> for ApprovalError {
 
 /// What is signed; the order of members is part of the format.
 #[derive(Serialize)]
-struct Signed<'a> {
+struct SignedPayload<'a> {
     node: &'a str,
     live_serial: u64,
     next_sha256: &'a str,
     risks_sha256: &'a str,
 }
 
-impl<'a> Signed<'a> {
-    fn of(comparison: &'a Comparison, risks_sha256: &'a str) -> Self {
+impl<'a> SignedPayload<'a> {
+    fn new(comparison: &'a Comparison, risks_sha256: &'a str) -> Self {
         Self {
             node: &comparison.node,
             live_serial: comparison.live.serial,
@@ -149,19 +149,19 @@ pub fn approve(
     key: &SigningKey,
     key_id: &str,
 ) -> Result<Approval, ApprovalError> {
-    if !comparison.is_held() {
-        return Err(ApprovalError::NothingHeld);
+    if !comparison.needs_approval() {
+        return Err(ApprovalError::NotNeeded);
     }
     if !matches!(key.algorithm(), "ES256" | "EdDSA") {
         return Err(ApprovalError::Algorithm(key_id.to_owned()));
     }
-    let token = token_of(next).map_err(ApprovalError::Bundle)?;
-    if token.key_id() == Some(key_id) || key.made(&token) {
-        return Err(ApprovalError::Author(key_id.to_owned()));
+    let token = extract_token(next).map_err(ApprovalError::Bundle)?;
+    if token.key_id() == Some(key_id) || key.has_signed(&token) {
+        return Err(ApprovalError::SelfApproval(key_id.to_owned()));
     }
     let risks_sha256 = comparison.risks_sha256();
-    let signed = Signed::of(comparison, &risks_sha256);
-    let jws = detached::sign(TYPE, &encode(&signed), key, key_id)?;
+    let payload = SignedPayload::new(comparison, &risks_sha256);
+    let jws = detached::sign(JWS_TYPE, &encode(&payload), key, key_id)?;
     Ok(Approval {
         key_id: key_id.to_owned(),
         node: comparison.node.clone(),
@@ -182,41 +182,41 @@ pub fn check(
     next: &[u8],
     approvers: &VerifyKeys,
 ) -> Result<Approved, ApprovalError> {
-    let signature = Detached::read(TYPE, &approval.jws, approvers)?;
+    let signature = DetachedSignature::parse(JWS_TYPE, &approval.jws, approvers)?;
     let id = signature.key_id.clone();
-    let token = token_of(next).map_err(ApprovalError::Bundle)?;
-    if token.key_id() == Some(id.as_str()) || token.made_by(&signature.key, signature.algorithm) {
-        return Err(ApprovalError::Author(id));
+    let token = extract_token(next).map_err(ApprovalError::Bundle)?;
+    if token.key_id() == Some(id.as_str()) || token.is_signed_by(&signature.key, signature.algorithm) {
+        return Err(ApprovalError::SelfApproval(id));
     }
     let risks_sha256 = comparison.risks_sha256();
-    let wanted = Signed::of(comparison, &risks_sha256);
-    let fits = |signed: &Signed<'_>| signature.is_over(&encode(signed));
-    if fits(&wanted) {
+    let expected = SignedPayload::new(comparison, &risks_sha256);
+    let verifies = |payload: &SignedPayload<'_>| signature.verifies(&encode(payload));
+    if verifies(&expected) {
         return Ok(Approved { by: id });
     }
-    let told = Signed {
+    let claimed = SignedPayload {
         node: &approval.node,
         live_serial: approval.live_serial,
         next_sha256: &approval.next_sha256,
         risks_sha256: &approval.risks_sha256,
     };
-    Err(if fits(&told) { mismatch(approval, comparison) } else { ApprovalError::Signature(id) })
+    Err(if verifies(&claimed) { mismatch_error(approval, comparison) } else { ApprovalError::Signature(id) })
 }
 
 /// A good signature over something else.
-fn mismatch(approval: &Approval, comparison: &Comparison) -> ApprovalError {
+fn mismatch_error(approval: &Approval, comparison: &Comparison) -> ApprovalError {
     if approval.node != comparison.node {
-        ApprovalError::OtherNode(approval.node.clone())
+        ApprovalError::NodeMismatch(approval.node.clone())
     } else if approval.next_sha256 != comparison.next.sha256 {
-        ApprovalError::OtherBundle(approval.next_sha256.clone())
+        ApprovalError::BundleMismatch(approval.next_sha256.clone())
     } else if approval.live_serial != comparison.live.serial {
         ApprovalError::Stale { approved: approval.live_serial, live: comparison.live.serial }
     } else {
-        ApprovalError::OtherRisks
+        ApprovalError::RisksMismatch
     }
 }
 
-fn encode(signed: &Signed<'_>) -> Vec<u8> {
+fn encode(payload: &SignedPayload<'_>) -> Vec<u8> {
     // Plain texts and numbers always have a JSON form.
-    serde_json::to_vec(signed).unwrap_or_default()
+    serde_json::to_vec(payload).unwrap_or_default()
 }

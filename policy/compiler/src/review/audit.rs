@@ -1,81 +1,81 @@
 //! Audit mode: a pair lets would-be denials pass only while every rule of it lets them, patterns included.
 
-use nova_engine::risk::{Found, Kind};
+use nova_engine::risk::{RiskSet, Kind};
 
-use super::compare::{Pairs, covering, patterns};
-use super::cover::shown;
-use super::flat::{Flat, Pair};
+use super::compare::{Pairs, covering_rules, patterns};
+use super::cover::format_pair;
+use super::flat::{FlatData, Pair};
 use super::grant::Grant;
 
 /// Audit turned on or off, rule by rule, and pairs that begin or cease to let would-be denials pass.
-pub(super) fn compare(live: &Flat, next: &Flat, found: &mut Found) {
-    let names = live.names.joined(&next.names);
+pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
+    let names = live.names.merged(&next.names);
     for (scope, pairs) in &next.scopes {
         let Some(before) = live.scopes.get(scope) else { continue };
-        let (was, is) = (patterns(before), patterns(pairs));
-        for (key, pair) in all(before, pairs) {
-            let old = covering(before, &was, key, &pair.matcher);
-            let new = covering(pairs, &is, key, &pair.matcher);
+        let (live_patterns, next_patterns) = (patterns(before), patterns(pairs));
+        for (key, pair) in union(before, pairs) {
+            let old = covering_rules(before, &live_patterns, key, &pair.matcher);
+            let new = covering_rules(pairs, &next_patterns, key, &pair.matcher);
             if old.is_empty() || new.is_empty() {
                 continue;
             }
-            let shown = shown(scope, key, &pair.matcher, &names);
+            let label = format_pair(scope, key, &pair.matcher, &names);
             if let Some(pair) = pairs.get(key) {
-                rules(&shown, before.get(key), pair, found);
+                compare_rules(&label, before.get(key), pair, risks);
             }
-            if let Some((kind, before, after)) = passage(&old, &new) {
-                found.add(kind, shown, "", before, after);
+            if let Some((kind, before, after)) = enforcement_change(&old, &new) {
+                risks.add(kind, label, "", before, after);
             }
         }
     }
 }
 
 /// Every key of both sides once.
-fn all<'p>(before: &'p Pairs, after: &'p Pairs) -> impl Iterator<Item = (&'p super::flat::Key, &'p Pair)> {
-    let gone = before.iter().filter(|(key, _)| !after.contains_key(*key));
-    after.iter().chain(gone)
+fn union<'p>(before: &'p Pairs, after: &'p Pairs) -> impl Iterator<Item = (&'p super::flat::PairKey, &'p Pair)> {
+    let removed = before.iter().filter(|(key, _)| !after.contains_key(*key));
+    after.iter().chain(removed)
 }
 
-fn rules(shown: &str, before: Option<&Pair>, after: &Pair, found: &mut Found) {
-    let text = |on: bool| if on { "audit mode" } else { "enforced" };
+fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut RiskSet) {
+    let describe = |on: bool| if on { "audit mode" } else { "enforced" };
     let Some(before) = before else {
         for rule in after.rules.iter().filter(|rule| rule.audit) {
-            found.add(Kind::NewAuditPair, shown, &rule.id, "(covered by a wider pair)", text(true));
+            risks.add(Kind::NewAuditPair, label, &rule.id, "(covered by a wider pair)", describe(true));
         }
         return;
     };
     for rule in &after.rules {
-        let was = match before.rules.iter().find(|live| live.id == rule.id) {
+        let was_audit = match before.rules.iter().find(|live| live.id == rule.id) {
             Some(live) => live.audit,
             // A new rule of a live pair: it counts as what the pair was.
             None if rule.audit => before.rules.iter().any(|live| live.audit),
             None => before.rules.iter().all(|live| live.audit),
         };
-        if was != rule.audit {
+        if was_audit != rule.audit {
             let kind = if rule.audit { Kind::AuditOn } else { Kind::AuditOff };
-            found.add(kind, shown, &rule.id, text(was), text(rule.audit));
+            risks.add(kind, label, &rule.id, describe(was_audit), describe(rule.audit));
         }
     }
 }
 
 /// Whether would-be denials pass for all callers or for some, and the risk that it is when that changes.
-fn passage(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'static str, &'static str)> {
-    let text = |passes: (bool, bool)| match passes {
+fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(Kind, &'static str, &'static str)> {
+    let describe = |passes: (bool, bool)| match passes {
         (true, _) => "would-be denials pass",
         (false, true) => "would-be denials of some callers pass",
         (false, false) => "enforced",
     };
-    let (was, is) = (passes(before), passes(after));
-    match is.cmp(&was) {
+    let (old, new) = (audit_coverage(before), audit_coverage(after));
+    match new.cmp(&old) {
         std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Greater => Some((Kind::AuditOn, text(was), text(is))),
-        std::cmp::Ordering::Less => Some((Kind::AuditOff, text(was), text(is))),
+        std::cmp::Ordering::Greater => Some((Kind::AuditOn, describe(old), describe(new))),
+        std::cmp::Ordering::Less => Some((Kind::AuditOff, describe(old), describe(new))),
     }
 }
 
 /// For all callers, and for those to whom no rule with a condition applies.
-fn passes(rules: &[&Grant]) -> (bool, bool) {
-    let all = rules.iter().all(|rule| rule.is_harmless());
-    let some = rules.iter().any(|rule| rule.is_harmless());
-    (all, some && rules.iter().all(|rule| rule.is_harmless() || rule.is_conditional()))
+fn audit_coverage(rules: &[&Grant]) -> (bool, bool) {
+    let all = rules.iter().all(|rule| rule.is_audit_only());
+    let some = rules.iter().any(|rule| rule.is_audit_only());
+    (all, some && rules.iter().all(|rule| rule.is_audit_only() || rule.is_conditional()))
 }

@@ -2,64 +2,64 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{Found, Kind, or_none};
+use nova_engine::risk::{RiskSet, Kind, or_none};
 
-use super::cover::{covers, shown};
-use super::flat::{At, Flat, Key, Names, Pair};
+use super::cover::{covers, format_pair};
+use super::flat::{DataPath, FlatData, PairKey, DisplayNames, Pair};
 use super::grant::{Grant, join};
 use super::in_use::InUse;
 use super::matcher::Matcher;
 
-pub(super) type Pairs = BTreeMap<Key, Pair>;
+pub(super) type Pairs = BTreeMap<PairKey, Pair>;
 
 /// What the pairs of the next bundle grant beyond those of the live one, and what is gone.
-pub(super) fn pairs(live: &Flat, next: &Flat, in_use: Option<&InUse>, found: &mut Found) {
-    let names = live.names.joined(&next.names);
-    let none = Pairs::new();
+pub(super) fn compare_pairs(live: &FlatData, next: &FlatData, in_use: Option<&InUse>, risks: &mut RiskSet) {
+    let names = live.names.merged(&next.names);
+    let empty = Pairs::new();
     for (scope, pairs) in &next.scopes {
-        let before = live.scopes.get(scope).unwrap_or(&none);
+        let before = live.scopes.get(scope).unwrap_or(&empty);
         let patterns = patterns(before);
         for (key, pair) in pairs {
-            let shown = shown(scope, key, &pair.matcher, &names);
-            let known = covering(before, &patterns, key, &pair.matcher);
-            if known.is_empty() {
-                new_pair(scope, &shown, pair, &names, found);
+            let label = format_pair(scope, key, &pair.matcher, &names);
+            let live_rules = covering_rules(before, &patterns, key, &pair.matcher);
+            if live_rules.is_empty() {
+                review_new_pair(scope, &label, pair, &names, risks);
             } else {
-                wider_pair(&shown, &pair.rules, &known, found);
+                review_existing_pair(&label, &pair.rules, &live_rules, risks);
             }
         }
     }
     for (scope, pairs) in &live.scopes {
-        let after = next.scopes.get(scope).unwrap_or(&none);
+        let after = next.scopes.get(scope).unwrap_or(&empty);
         let patterns = patterns(after);
         for (key, pair) in pairs {
-            let left = covering(after, &patterns, key, &pair.matcher);
-            let shown = shown(scope, key, &pair.matcher, &names);
-            if in_use.is_none_or(|in_use| in_use.names(&shown)) {
-                removed(&shown, &pair.rules, &left, found);
+            let remaining = covering_rules(after, &patterns, key, &pair.matcher);
+            let label = format_pair(scope, key, &pair.matcher, &names);
+            if in_use.is_none_or(|in_use| in_use.contains_pair(&label)) {
+                review_removals(&label, &pair.rules, &remaining, risks);
             }
         }
     }
 }
 
-pub(super) fn patterns(pairs: &Pairs) -> Vec<(&Key, &Pair)> {
+pub(super) fn patterns(pairs: &Pairs) -> Vec<(&PairKey, &Pair)> {
     pairs.iter().filter(|(_, pair)| pair.matcher.is_pattern()).collect()
 }
 
 /// The rules of all pairs that contain this one.
-pub(super) fn covering<'p>(
+pub(super) fn covering_rules<'p>(
     pairs: &'p Pairs,
-    patterns: &[(&'p Key, &'p Pair)],
-    key: &Key,
+    patterns: &[(&'p PairKey, &'p Pair)],
+    key: &PairKey,
     matcher: &Matcher,
 ) -> Vec<&'p Grant> {
     let same = pairs.get(key).map(|pair| &pair.rules).into_iter().flatten();
-    let wider = patterns.iter().filter(|(own, pair)| *own != key && covers((own, &pair.matcher), (key, matcher)));
+    let wider = patterns.iter().filter(|(pattern_key, pair)| *pattern_key != key && covers((pattern_key, &pair.matcher), (key, matcher)));
     same.chain(wider.flat_map(|(_, pair)| &pair.rules)).collect()
 }
 
-fn new_pair(scope: &At, shown: &str, pair: &Pair, names: &Names, found: &mut Found) {
-    let outside = matches!(pair.matcher, Matcher::Destination { .. } | Matcher::Suffix { .. } | Matcher::Range { .. });
+fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNames, risks: &mut RiskSet) {
+    let is_external = matches!(pair.matcher, Matcher::Destination { .. } | Matcher::Suffix { .. } | Matcher::Range { .. });
     let egress = scope.get(1).is_some_and(|direction| direction == "egress");
     let http = match &pair.matcher {
         Matcher::Destination { host, port } if egress => names.is_http(&names.destination(&format!("{host}:{port}"))),
@@ -67,12 +67,12 @@ fn new_pair(scope: &At, shown: &str, pair: &Pair, names: &Names, found: &mut Fou
         _ => names.is_http(&scope[2..].join(":")),
     };
     for rule in &pair.rules {
-        let mut add = |kind, after: String| found.add(kind, shown, &rule.id, "(no such pair)", after);
+        let mut add = |kind, after: String| risks.add(kind, label, &rule.id, "(no such pair)", after);
         if let Some(kind) = pair.matcher.risk() {
-            add(kind, shown.to_owned());
+            add(kind, label.to_owned());
         }
         if !rule.credential.is_empty() {
-            let kind = if egress && outside { Kind::NewExternalCredential } else { Kind::CredentialChanged };
+            let kind = if egress && is_external { Kind::NewExternalCredential } else { Kind::CredentialChanged };
             add(kind, rule.credential.clone());
         }
         match http {
@@ -81,96 +81,96 @@ fn new_pair(scope: &At, shown: &str, pair: &Pair, names: &Names, found: &mut Fou
             _ if rule.l4 => add(Kind::WildcardPath, rule.methods_text()),
             _ => {}
         }
-        let wild: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard()).collect();
-        if !wild.is_empty() && !rule.l4 {
-            add(Kind::WildcardPath, join(wild));
+        let wildcards: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard()).collect();
+        if !wildcards.is_empty() && !rule.l4 {
+            add(Kind::WildcardPath, join(wildcards));
         }
         if rule.audit {
             add(Kind::NewAuditPair, "audit mode".to_owned());
         }
-        for (kind, text) in rule.extras() {
+        for (kind, text) in rule.extra_permissions() {
             add(kind, text);
         }
     }
 }
 
 /// Each rule must be contained in what the rules of the live pair grant together, under conditions that are no looser.
-fn wider_pair(shown: &str, rules: &[Grant], known: &[&Grant], found: &mut Found) {
+fn review_existing_pair(label: &str, rules: &[Grant], live_rules: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
-        credential(shown, rule, known, found);
-        let open: Vec<&Grant> = known.iter().copied().filter(|live| live.is_as_open_as(rule)).collect();
-        let more = wider(rule, if open.is_empty() { known } else { &open });
-        if more.is_empty() && !open.is_empty() {
+        review_credential(label, rule, live_rules, risks);
+        let as_open: Vec<&Grant> = live_rules.iter().copied().filter(|live| live.is_as_open_as(rule)).collect();
+        let widenings = find_widenings(rule, if as_open.is_empty() { live_rules } else { &as_open });
+        if widenings.is_empty() && !as_open.is_empty() {
             continue;
         }
         // The same requests under a condition that is gone: then the condition is what changed.
-        let same = known.iter().find(|live| live.id == rule.id && wider(rule, &[live]).is_empty());
-        let stricter = same.or_else(|| known.iter().find(|live| wider(rule, &[live]).is_empty()));
-        let nearest = stricter.or_else(|| known.first().filter(|_| open.is_empty()));
-        for (kind, before, after) in nearest.into_iter().flat_map(|live| live.opened_by(rule)) {
-            found.add(kind, shown, &rule.id, before, after);
+        let same = live_rules.iter().find(|live| live.id == rule.id && find_widenings(rule, &[live]).is_empty());
+        let stricter = same.or_else(|| live_rules.iter().find(|live| find_widenings(rule, &[live]).is_empty()));
+        let nearest = stricter.or_else(|| live_rules.first().filter(|_| as_open.is_empty()));
+        for (kind, before, after) in nearest.into_iter().flat_map(|live| live.widenings(rule)) {
+            risks.add(kind, label, &rule.id, before, after);
         }
-        for (kind, before, after) in more.into_iter().filter(|_| stricter.is_none()) {
-            found.add(kind, shown, &rule.id, before, after);
+        for (kind, before, after) in widenings.into_iter().filter(|_| stricter.is_none()) {
+            risks.add(kind, label, &rule.id, before, after);
         }
     }
 }
 
-fn credential(shown: &str, rule: &Grant, known: &[&Grant], found: &mut Found) {
-    let same = known.iter().find(|live| live.id == rule.id);
-    let credentials: BTreeSet<&str> = known.iter().map(|live| live.credential.as_str()).collect();
+fn review_credential(label: &str, rule: &Grant, live_rules: &[&Grant], risks: &mut RiskSet) {
+    let same = live_rules.iter().find(|live| live.id == rule.id);
+    let credentials: BTreeSet<&str> = live_rules.iter().map(|live| live.credential.as_str()).collect();
     let swapped = same.is_some_and(|live| live.credential != rule.credential);
     if swapped || (!rule.credential.is_empty() && !credentials.contains(rule.credential.as_str())) {
         let before = same.map_or_else(|| join(&credentials), |live| live.credential.clone());
-        found.add(Kind::CredentialChanged, shown, &rule.id, or_none(&before), or_none(&rule.credential));
+        risks.add(Kind::CredentialChanged, label, &rule.id, or_none(&before), or_none(&rule.credential));
     }
 }
 
 /// What a rule grants beyond all of `known`, whatever their conditions are.
-fn wider(rule: &Grant, known: &[&Grant]) -> Vec<(Kind, String, String)> {
-    if known.iter().any(|live| live.l4) {
+fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(Kind, String, String)> {
+    if live_rules.iter().any(|live| live.l4) {
         return Vec::new();
     }
-    let paths = || join(known.iter().flat_map(|live| &live.paths).map(ToString::to_string));
+    let paths = || join(live_rules.iter().flat_map(|live| &live.paths).map(ToString::to_string));
     if rule.l4 {
         let all = "no http block: every method and path, and opaque bytes".to_owned();
         return vec![(Kind::HttpBlockDropped, paths(), all)];
     }
-    let mut more = Vec::new();
+    let mut widenings = Vec::new();
     let (old, new): (Vec<&str>, Vec<&str>) =
-        rule.writes().into_iter().partition(|name| known.iter().any(|live| live.has_method(name)));
+        rule.write_methods().into_iter().partition(|name| live_rules.iter().any(|live| live.has_method(name)));
     if !new.is_empty() {
-        let before: BTreeSet<&String> = known.iter().flat_map(|live| &live.methods).collect();
-        more.push((Kind::NewWriteMethod, join(before), rule.methods_text()));
+        let before: BTreeSet<&String> = live_rules.iter().flat_map(|live| &live.methods).collect();
+        widenings.push((Kind::NewWriteMethod, join(before), rule.methods_text()));
     }
     // A wildcard for one method is none for another that writes: each must have been there for that path.
     let covered = |path| {
-        known.iter().any(|live| live.covers_path(path))
-            && old.iter().all(|name| known.iter().any(|live| live.has_method(name) && live.covers_path(path)))
+        live_rules.iter().any(|live| live.covers_path(path))
+            && old.iter().all(|name| live_rules.iter().any(|live| live.has_method(name) && live.covers_path(path)))
     };
-    let wild: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard() && !covered(path)).collect();
-    if !wild.is_empty() {
-        more.push((Kind::WildcardPath, paths(), join(wild)));
+    let wildcards: Vec<_> = rule.paths.iter().filter(|path| path.is_wildcard() && !covered(path)).collect();
+    if !wildcards.is_empty() {
+        widenings.push((Kind::WildcardPath, paths(), join(wildcards)));
     }
-    more
+    widenings
 }
 
 /// Rules whose grant is no longer there under any id. One that was only narrowed is still there.
-fn removed(shown: &str, rules: &[Grant], left: &[&Grant], found: &mut Found) {
+fn review_removals(label: &str, rules: &[Grant], remaining: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
-        let narrowed = left.iter().any(|next| next.id == rule.id && (!rule.l4 || next.l4));
-        let taken_over = if rule.l4 {
-            left.iter().any(|next| next.l4)
+        let narrowed = remaining.iter().any(|next| next.id == rule.id && (!rule.l4 || next.l4));
+        let superseded = if rule.l4 {
+            remaining.iter().any(|next| next.l4)
         } else {
-            rule.methods.iter().all(|name| left.iter().any(|next| next.has_method(name)))
-                && rule.paths.iter().all(|path| left.iter().any(|next| next.covers_path(path)))
-                && !left.is_empty()
+            rule.methods.iter().all(|name| remaining.iter().any(|next| next.has_method(name)))
+                && rule.paths.iter().all(|path| remaining.iter().any(|next| next.covers_path(path)))
+                && !remaining.is_empty()
         };
-        if !narrowed && !taken_over {
+        if !narrowed && !superseded {
             let paths = if rule.l4 { String::new() } else { format!(" {}", join(&rule.paths)) };
             let after =
-                if left.is_empty() { "(no such pair)".to_owned() } else { join(left.iter().map(|next| &next.id)) };
-            found.add(Kind::RuleRemoved, shown, &rule.id, format!("{}{paths}", rule.methods_text()), after);
+                if remaining.is_empty() { "(no such pair)".to_owned() } else { join(remaining.iter().map(|next| &next.id)) };
+            risks.add(Kind::RuleRemoved, label, &rule.id, format!("{}{paths}", rule.methods_text()), after);
         }
     }
 }

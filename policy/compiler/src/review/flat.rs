@@ -4,38 +4,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nova_bundle::canonical::Json;
 
-use super::grant::{Grant, Leads};
+use super::grant::{Grant, GrantTarget};
 use super::matcher::Matcher;
 
 /// Members of a target that name the destination; its other names are pairs of their own.
-pub(super) const NAMING: [&str; 5] = ["kind", "host", "cidr", "port", "aliases"];
+pub(super) const DESTINATION_FIELDS: [&str; 5] = ["kind", "host", "cidr", "port", "aliases"];
 
 /// A place in the data.
-pub(super) type At = Vec<String>;
+pub(super) type DataPath = Vec<String>;
 
 /// Everything that two bundles can differ in.
 #[derive(Default)]
-pub(super) struct Flat {
+pub(super) struct FlatData {
     pub(super) node: String,
     /// By the place that the rules are for (`egress/x`, `ingress/service-a/https`), then by pair.
-    pub(super) scopes: BTreeMap<At, BTreeMap<Key, Pair>>,
+    pub(super) scopes: BTreeMap<DataPath, BTreeMap<PairKey, Pair>>,
     /// By source and destination.
-    pub(super) targets: BTreeMap<(String, String), Target>,
+    pub(super) targets: BTreeMap<(String, String), MergedTarget>,
     /// By source and rule: every destination that the rule leads to, and what is there.
-    leads: BTreeMap<(String, String), BTreeMap<String, Leads>>,
+    rule_targets: BTreeMap<(String, String), BTreeMap<String, GrantTarget>>,
     /// Everything else.
-    pub(super) leaves: BTreeMap<At, Json>,
-    pub(super) names: Names,
+    pub(super) leaves: BTreeMap<DataPath, Json>,
+    pub(super) names: DisplayNames,
 }
 
 /// A pair within its scope: the list it stands in, and what the list's entry says.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
-    pub(super) list: At,
+pub(super) struct PairKey {
+    pub(super) list: DataPath,
     pub(super) entry: String,
 }
 
-impl Key {
+impl PairKey {
     /// The destination as `targets` name it.
     fn destination(&self, matcher: &Matcher) -> Option<String> {
         match matcher {
@@ -54,15 +54,15 @@ pub(super) struct Pair {
 
 /// What the rules of one source and destination lead to: every value that each member has in any of them.
 #[derive(Default)]
-pub(super) struct Target {
-    pub(super) members: BTreeMap<String, BTreeSet<String>>,
+pub(super) struct MergedTarget {
+    pub(super) fields: BTreeMap<String, BTreeSet<String>>,
     /// Ranges that the name may resolve to.
     pub(super) addresses: Vec<ipnet::IpNet>,
 }
 
 /// Names that people know, for what the data knows by address or identity.
 #[derive(Default, Clone)]
-pub(super) struct Names {
+pub(super) struct DisplayNames {
     /// `host:port` to `workload:port name`.
     destinations: BTreeMap<String, String>,
     /// SPIFFE ID to workload.
@@ -71,7 +71,7 @@ pub(super) struct Names {
     http: BTreeMap<String, bool>,
 }
 
-impl Names {
+impl DisplayNames {
     pub(super) fn destination(&self, host_port: &str) -> String {
         self.destinations.get(host_port).cloned().unwrap_or_else(|| host_port.to_owned())
     }
@@ -86,49 +86,49 @@ impl Names {
     }
 
     /// What either side knows; the second one wins.
-    pub(super) fn joined(&self, other: &Self) -> Self {
-        let mut all = self.clone();
-        all.destinations.extend(other.destinations.clone());
-        all.identities.extend(other.identities.clone());
-        all.http.extend(other.http.clone());
-        all
+    pub(super) fn merged(&self, other: &Self) -> Self {
+        let mut merged = self.clone();
+        merged.destinations.extend(other.destinations.clone());
+        merged.identities.extend(other.identities.clone());
+        merged.http.extend(other.http.clone());
+        merged
     }
 }
 
 /// Flattens the data document of a bundle.
-pub(super) fn flatten(data: &Json) -> Flat {
-    let mut flat = Flat::default();
+pub(super) fn flatten(data: &Json) -> FlatData {
+    let mut flat = FlatData::default();
     walk(&mut Vec::new(), data, &mut flat);
-    if let Some(Json::String(node)) = flat.leaves.remove(&at(&["nova", "node"])) {
+    if let Some(Json::String(node)) = flat.leaves.remove(&data_path(&["nova", "node"])) {
         flat.node = node;
     }
-    flat.read_names();
-    flat.join_leads();
+    flat.collect_names();
+    flat.attach_targets();
     flat
 }
 
-pub(super) fn at(parts: &[&str]) -> At {
+pub(super) fn data_path(parts: &[&str]) -> DataPath {
     parts.iter().map(|part| (*part).to_owned()).collect()
 }
 
-fn walk(path: &mut At, value: &Json, flat: &mut Flat) {
+fn walk(path: &mut DataPath, value: &Json, flat: &mut FlatData) {
     match value {
-        Json::Object(members) => {
-            for (name, value) in members {
+        Json::Object(fields) => {
+            for (name, value) in fields {
                 path.push(name.clone());
                 walk(path, value, flat);
                 path.pop();
             }
             // An empty table among rules grants nothing; anywhere else it may mean something.
-            let rules = matches!(path.get(1).map(String::as_str), Some("egress" | "ingress" | "targets"));
-            if members.is_empty() && !rules && path.len() > 2 {
+            let is_rule_table = matches!(path.get(1).map(String::as_str), Some("egress" | "ingress" | "targets"));
+            if fields.is_empty() && !is_rule_table && path.len() > 2 {
                 flat.leaves.insert(path.clone(), value.clone());
             }
         }
-        Json::Array(items) if scope(path).is_some() => list(path, items, flat),
-        Json::Array(items) if path.len() == 4 && path[..2] == at(&["nova", "targets"]) => {
+        Json::Array(items) if split_scope(path).is_some() => flatten_list(path, items, flat),
+        Json::Array(items) if path.len() == 4 && path[..2] == data_path(&["nova", "targets"]) => {
             for item in items {
-                target(item, flat, path);
+                flatten_target(item, flat, path);
             }
         }
         _ => {
@@ -138,7 +138,7 @@ fn walk(path: &mut At, value: &Json, flat: &mut Flat) {
 }
 
 /// Where the rules of a path belong: `nova/egress/<source>` or `nova/ingress/<target>/<port>`, and the rest of the path.
-fn scope(path: &[String]) -> Option<(&[String], &[String])> {
+fn split_scope(path: &[String]) -> Option<(&[String], &[String])> {
     let length = match path {
         [root, table, ..] if root == "nova" && table == "egress" => 3,
         [root, table, ..] if root == "nova" && table == "ingress" => 4,
@@ -148,43 +148,43 @@ fn scope(path: &[String]) -> Option<(&[String], &[String])> {
 }
 
 /// A list below a scope: rules of one pair, or entries that each have rules. Anything else is a leaf.
-fn list(path: &At, items: &[Json], flat: &mut Flat) {
-    let Some((scope, list)) = scope(path) else { return };
+fn flatten_list(path: &DataPath, items: &[Json], flat: &mut FlatData) {
+    let Some((scope, list)) = split_scope(path) else { return };
     for item in items {
-        let Json::Object(members) = item else {
+        let Json::Object(fields) = item else {
             flat.leaves.insert(path.clone(), Json::Array(items.to_vec()));
             return;
         };
-        let (key, matcher, rules) = match members.get("rules") {
+        let (key, matcher, rules) = match fields.get("rules") {
             Some(Json::Array(rules)) => {
-                let mut entry = members.clone();
+                let mut entry = fields.clone();
                 entry.remove("rules");
-                let matcher = Matcher::of_entry(scope, list, &entry);
-                let key = Key { list: list.to_vec(), entry: Json::Object(entry).to_canonical() };
+                let matcher = Matcher::from_entry(scope, list, &entry);
+                let key = PairKey { list: list.to_vec(), entry: Json::Object(entry).to_canonical() };
                 (key, matcher, rules.as_slice())
             }
             _ => {
                 let (entry, list) = list.split_last().map_or(("", list), |(entry, list)| (entry.as_str(), list));
-                let key = Key { list: list.to_vec(), entry: entry.to_owned() };
-                (key, Matcher::of_key(scope, list, entry), std::slice::from_ref(item))
+                let key = PairKey { list: list.to_vec(), entry: entry.to_owned() };
+                (key, Matcher::from_key(scope, list, entry), std::slice::from_ref(item))
             }
         };
         let pairs = flat.scopes.entry(scope.to_vec()).or_default();
         let pair = pairs.entry(key).or_insert_with(|| Pair { matcher, rules: Vec::new() });
         pair.rules.extend(rules.iter().map(|rule| match rule {
-            Json::Object(members) => Grant::read(members),
-            other => Grant { rest: BTreeMap::from([("?".to_owned(), other.to_canonical())]), ..Grant::default() },
+            Json::Object(fields) => Grant::from_json(fields),
+            other => Grant { other_fields: BTreeMap::from([("?".to_owned(), other.to_canonical())]), ..Grant::default() },
         }));
     }
 }
 
 /// One item of `nova/targets/<source>/<rule>`.
-fn target(item: &Json, flat: &mut Flat, path: &At) {
-    let (Json::Object(members), [_, _, source, rule]) = (item, path.as_slice()) else {
+fn flatten_target(item: &Json, flat: &mut FlatData, path: &DataPath) {
+    let (Json::Object(fields), [_, _, source, rule]) = (item, path.as_slice()) else {
         flat.leaves.insert(path.clone(), item.clone());
         return;
     };
-    let text = |name: &str| members.get(name).map(Json::to_plain).unwrap_or_default();
+    let text = |name: &str| fields.get(name).map(Json::to_plain).unwrap_or_default();
     let destination = match text("kind").as_str() {
         "workload" | "external" => format!("{}:{}", text("host"), text("port")),
         "cidr" => format!("{}:{}", text("cidr"), text("port")),
@@ -193,61 +193,61 @@ fn target(item: &Json, flat: &mut Flat, path: &At) {
     let mut destinations = vec![destination.clone()];
     if text("kind") == "workload" {
         let port = format!("{}:{}", text("workload"), text("port_name"));
-        if let Some(Json::Array(aliases)) = members.get("aliases") {
+        if let Some(Json::Array(aliases)) = fields.get("aliases") {
             destinations.extend(aliases.iter().map(|alias| format!("{}:{}", alias.to_plain(), text("port"))));
         }
         for name in &destinations {
             flat.names.destinations.insert(name.clone(), port.clone());
         }
         flat.names.identities.insert(text("spiffe_id"), text("workload"));
-        flat.names.http.insert(port, looks_into(&text("mode"), &text("protocol")));
+        flat.names.http.insert(port, is_inspected(&text("mode"), &text("protocol")));
     }
-    let mut leads = Leads::default();
-    for (name, value) in members {
+    let mut grant_target = GrantTarget::default();
+    for (name, value) in fields {
         match value {
             Json::Array(ranges) if name == "addresses" => {
                 let parsed: Option<Vec<ipnet::IpNet>> =
                     ranges.iter().map(|range| range.to_plain().parse().ok()).collect();
                 match parsed {
-                    Some(ranges) => leads.addresses = ranges,
+                    Some(ranges) => grant_target.addresses = ranges,
                     None => {
-                        leads.members.insert(name.clone(), value.to_canonical());
+                        grant_target.fields.insert(name.clone(), value.to_canonical());
                     }
                 }
             }
             _ => {
-                leads.members.insert(name.clone(), value.to_plain());
+                grant_target.fields.insert(name.clone(), value.to_plain());
             }
         }
     }
     let target = flat.targets.entry((source.clone(), destination)).or_default();
-    target.addresses.extend(&leads.addresses);
-    for (name, value) in &leads.members {
-        target.members.entry(name.clone()).or_default().insert(value.clone());
+    target.addresses.extend(&grant_target.addresses);
+    for (name, value) in &grant_target.fields {
+        target.fields.entry(name.clone()).or_default().insert(value.clone());
     }
-    leads.members.retain(|name, _| !NAMING.contains(&name.as_str()));
-    leads.addresses.sort();
-    let rule = flat.leads.entry((source.clone(), rule.clone())).or_default();
-    rule.extend(destinations.into_iter().map(|destination| (destination, leads.clone())));
+    grant_target.fields.retain(|name, _| !DESTINATION_FIELDS.contains(&name.as_str()));
+    grant_target.addresses.sort();
+    let rule = flat.rule_targets.entry((source.clone(), rule.clone())).or_default();
+    rule.extend(destinations.into_iter().map(|destination| (destination, grant_target.clone())));
 }
 
-impl Flat {
+impl FlatData {
     /// Tells every rule of a destination what it leads to there.
-    fn join_leads(&mut self) {
+    fn attach_targets(&mut self) {
         for (scope, pairs) in &mut self.scopes {
             let [_, _, source] = scope.as_slice() else { continue };
             for (key, pair) in pairs.iter_mut() {
                 let Some(destination) = key.destination(&pair.matcher) else { continue };
                 for rule in &mut pair.rules {
-                    let known = self.leads.get(&(source.clone(), rule.id.clone()));
-                    rule.leads = known.and_then(|all| all.get(&destination)).cloned().unwrap_or_default();
+                    let known = self.rule_targets.get(&(source.clone(), rule.id.clone()));
+                    rule.target = known.and_then(|targets| targets.get(&destination)).cloned().unwrap_or_default();
                 }
             }
         }
     }
 
     /// Identities and ports of the node's own workloads.
-    fn read_names(&mut self) {
+    fn collect_names(&mut self) {
         let mut ports: BTreeMap<(String, String), [String; 2]> = BTreeMap::new();
         for (path, value) in &self.leaves {
             let path: Vec<&str> = path.iter().map(String::as_str).collect();
@@ -255,19 +255,19 @@ impl Flat {
                 ["nova", "workloads", workload, "spiffe_id"] => {
                     self.names.identities.insert(value.to_plain(), (*workload).to_owned());
                 }
-                ["nova", "workloads", workload, "ports", port, member @ ("mode" | "protocol")] => {
+                ["nova", "workloads", workload, "ports", port, field @ ("mode" | "protocol")] => {
                     let entry = ports.entry(((*workload).to_owned(), (*port).to_owned())).or_default();
-                    entry[usize::from(*member == "protocol")] = value.to_plain();
+                    entry[usize::from(*field == "protocol")] = value.to_plain();
                 }
                 _ => {}
             }
         }
         for ((workload, port), [mode, protocol]) in ports {
-            self.names.http.insert(format!("{workload}:{port}"), looks_into(&mode, &protocol));
+            self.names.http.insert(format!("{workload}:{port}"), is_inspected(&mode, &protocol));
         }
     }
 }
 
-fn looks_into(mode: &str, protocol: &str) -> bool {
+fn is_inspected(mode: &str, protocol: &str) -> bool {
     mode != "tcp" && matches!(protocol, "http" | "grpc")
 }

@@ -28,8 +28,8 @@ pub(super) enum Matcher {
 
 impl Matcher {
     /// Of a list whose name is the other side itself.
-    pub(super) fn of_key(scope: &[String], list: &[String], entry: &str) -> Self {
-        match names(scope, list).as_slice() {
+    pub(super) fn from_key(scope: &[String], list: &[String], entry: &str) -> Self {
+        match list_kind(scope, list).as_slice() {
             ["egress", "exact"] => match entry.rsplit_once(':') {
                 Some((host, port)) => Self::Destination { host: host.to_owned(), port: port.to_owned() },
                 None => Self::Other,
@@ -42,10 +42,10 @@ impl Matcher {
     }
 
     /// Of an entry with members of its own. A member more than we know makes it unknown.
-    pub(super) fn of_entry(scope: &[String], list: &[String], entry: &BTreeMap<String, Json>) -> Self {
-        let members: Vec<&str> = entry.keys().map(String::as_str).collect();
+    pub(super) fn from_entry(scope: &[String], list: &[String], entry: &BTreeMap<String, Json>) -> Self {
+        let fields: Vec<&str> = entry.keys().map(String::as_str).collect();
         let text = |name: &str| entry.get(name).map(Json::to_plain).unwrap_or_default();
-        match (names(scope, list).as_slice(), members.as_slice()) {
+        match (list_kind(scope, list).as_slice(), fields.as_slice()) {
             (["egress", "suffix"], ["port", "suffix"]) => Self::Suffix { suffix: text("suffix"), port: text("port") },
             (["egress", "cidr"], ["cidr", "port"]) => Self::range(&text("cidr"), Some(text("port"))),
             (["ingress", "cidr"], ["cidr"]) => Self::range(&text("cidr"), None),
@@ -83,18 +83,18 @@ impl Matcher {
     /// Whether every other side of `other` is one of ours.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Suffix { suffix, port }, Self::Destination { host, port: at }) => {
-                port == at && host.ends_with(suffix)
+            (Self::Suffix { suffix, port }, Self::Destination { host, port: other_port }) => {
+                port == other_port && host.ends_with(suffix)
             }
-            (Self::Suffix { suffix, port }, Self::Suffix { suffix: inner, port: at }) => {
-                port == at && inner.ends_with(suffix)
+            (Self::Suffix { suffix, port }, Self::Suffix { suffix: inner, port: other_port }) => {
+                port == other_port && inner.ends_with(suffix)
             }
-            (Self::Range { range, port }, Self::Destination { host, port: at }) => {
+            (Self::Range { range, port }, Self::Destination { host, port: other_port }) => {
                 let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-                port.as_ref() == Some(at) && address.is_ok_and(|address| range.contains(&address))
+                port.as_ref() == Some(other_port) && address.is_ok_and(|address| range.contains(&address))
             }
-            (Self::Range { range, port }, Self::Range { range: inner, port: at }) => {
-                port == at && range.contains(inner)
+            (Self::Range { range, port }, Self::Range { range: inner, port: other_port }) => {
+                port == other_port && range.contains(inner)
             }
             (Self::PeerPrefix(prefix), Self::Peer(peer) | Self::PeerPrefix(peer)) => peer.starts_with(prefix),
             (Self::PeerSuffix(suffix), Self::Peer(name) | Self::PeerSuffix(name)) => name.ends_with(suffix),
@@ -104,7 +104,7 @@ impl Matcher {
 }
 
 /// The direction of a scope and the parts of a list, which together say what the list is of.
-fn names<'a>(scope: &'a [String], list: &'a [String]) -> Vec<&'a str> {
+fn list_kind<'a>(scope: &'a [String], list: &'a [String]) -> Vec<&'a str> {
     let direction = scope.get(1).map(String::as_str).unwrap_or_default();
     std::iter::once(direction).chain(list.iter().map(String::as_str)).collect()
 }

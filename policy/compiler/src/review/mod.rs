@@ -44,7 +44,7 @@ pub enum ReviewError {
     NoSerial(&'static str),
     /// They are for two nodes.
     #[error("the live bundle is for node {live:?}, the next one for {next:?}; compare bundles of one node")]
-    OtherNode {
+    NodeMismatch {
         /// Node of the live bundle.
         live: String,
         /// Node of the next bundle.
@@ -69,7 +69,7 @@ impl ReviewError {
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NoSerial(_) => "no_serial",
-            Self::OtherNode { .. } => "scope_mismatch",
+            Self::NodeMismatch { .. } => "scope_mismatch",
             Self::OlderSerial { .. } => "older_serial",
             Self::Load(error) => error.reason(),
         }
@@ -78,7 +78,7 @@ impl ReviewError {
 
 /// One of the two bundles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Side {
+pub struct BundleSummary {
     /// Revision.
     pub revision: String,
     /// Serial.
@@ -93,9 +93,9 @@ pub struct Comparison {
     /// Node of both bundles.
     pub node: String,
     /// What decides now.
-    pub live: Side,
+    pub live: BundleSummary,
     /// What is to be published.
-    pub next: Side,
+    pub next: BundleSummary,
     /// Every risk, sorted; none: publish.
     pub risks: Vec<Risk>,
 }
@@ -103,7 +103,7 @@ pub struct Comparison {
 impl Comparison {
     /// Whether somebody must approve it first.
     #[must_use]
-    pub fn is_held(&self) -> bool {
+    pub fn needs_approval(&self) -> bool {
         !self.risks.is_empty()
     }
 
@@ -125,59 +125,59 @@ pub fn compare(
     next: &VerifiedBundle,
     in_use: Option<&InUse>,
 ) -> Result<Comparison, ReviewError> {
-    let sides = (side(live, "live")?, side(next, "next")?);
-    if sides.1.serial <= sides.0.serial {
-        return Err(ReviewError::OlderSerial { live: sides.0.serial, next: sides.1.serial });
+    let summaries = (summarize(live, "live")?, summarize(next, "next")?);
+    if summaries.1.serial <= summaries.0.serial {
+        return Err(ReviewError::OlderSerial { live: summaries.0.serial, next: summaries.1.serial });
     }
     let (before, after) = (flat::flatten(&live.data), flat::flatten(&next.data));
     if before.node != after.node {
-        return Err(ReviewError::OtherNode { live: before.node, next: after.node });
+        return Err(ReviewError::NodeMismatch { live: before.node, next: after.node });
     }
     let policy = Policy::load(next.clone())?;
     policy.self_test()?;
-    let mut found = nova_engine::risk::Found::default();
-    differences(&before, &after, in_use, &mut found);
-    code(live, next, &mut found);
+    let mut risks = nova_engine::risk::RiskSet::default();
+    compare_data(&before, &after, in_use, &mut risks);
+    compare_files(live, next, &mut risks);
     if let Some(in_use) = in_use {
-        in_use.lost(live, &policy, &after.names, &mut found);
+        in_use.report_revoked(live, &policy, &after.names, &mut risks);
     }
-    Ok(Comparison { node: after.node, live: sides.0, next: sides.1, risks: found.into_risks() })
+    Ok(Comparison { node: after.node, live: summaries.0, next: summaries.1, risks: risks.into_risks() })
 }
 
 /// Everything that the compiled data of two bundles differs in.
-fn differences(live: &flat::Flat, next: &flat::Flat, in_use: Option<&InUse>, found: &mut nova_engine::risk::Found) {
-    compare::pairs(live, next, in_use, found);
-    audit::compare(live, next, found);
-    targets::compare(live, next, found);
-    winner::compare(live, next, found);
-    leaves::compare(live, next, found);
+fn compare_data(live: &flat::FlatData, next: &flat::FlatData, in_use: Option<&InUse>, risks: &mut nova_engine::risk::RiskSet) {
+    compare::compare_pairs(live, next, in_use, risks);
+    audit::compare(live, next, risks);
+    targets::compare(live, next, risks);
+    winner::compare(live, next, risks);
+    leaves::compare(live, next, risks);
 }
 
-fn side(bundle: &VerifiedBundle, which: &'static str) -> Result<Side, ReviewError> {
+fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSummary, ReviewError> {
     let manifest = bundle.manifest();
-    let serial = manifest.serial().ok_or(ReviewError::NoSerial(which))?;
-    Ok(Side { revision: manifest.revision.clone(), serial, sha256: bundle.sha256().to_owned() })
+    let serial = manifest.serial().ok_or(ReviewError::NoSerial(label))?;
+    Ok(BundleSummary { revision: manifest.revision.clone(), serial, sha256: bundle.sha256().to_owned() })
 }
 
 /// The Rego and every other file, but for the self-test's vectors, which grant nothing.
-fn code(live: &VerifiedBundle, next: &VerifiedBundle, found: &mut nova_engine::risk::Found) {
-    let all = |bundle: &VerifiedBundle| {
+fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_engine::risk::RiskSet) {
+    let file_hashes = |bundle: &VerifiedBundle| {
         let modules = bundle.modules.iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
         let files = bundle.files.iter().filter(|(name, _)| *name != VECTORS_FILE);
         let files = files.map(|(name, content)| (name.clone(), hash(content)));
         modules.chain(files).collect::<std::collections::BTreeMap<_, _>>()
     };
-    let (before, after) = (all(live), all(next));
+    let (before, after) = (file_hashes(live), file_hashes(next));
     let names: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
-        found.difference(Kind::PolicyCode, name, "", before.get(name).cloned(), after.get(name).cloned());
+        risks.add_if_changed(Kind::PolicyCode, name, "", before.get(name).cloned(), after.get(name).cloned());
     }
-    let (before, after) = (settings(live.manifest()), settings(next.manifest()));
-    found.difference(Kind::PolicyCode, ".manifest", "", Some(before), Some(after));
+    let (before, after) = (manifest_settings(live.manifest()), manifest_settings(next.manifest()));
+    risks.add_if_changed(Kind::PolicyCode, ".manifest", "", Some(before), Some(after));
 }
 
 /// The manifest without what every publish changes.
-fn settings(manifest: &Manifest) -> String {
+fn manifest_settings(manifest: &Manifest) -> String {
     let mut manifest = manifest.clone();
     manifest.revision = String::new();
     if let Some(metadata) = manifest.metadata.as_object_mut() {

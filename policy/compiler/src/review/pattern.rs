@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use nova_engine::path::pattern::segments_match;
 
 /// Stands for any segment; no rule names it.
-const SOME: &str = "nova-sample";
+const SAMPLE_SEGMENT: &str = "nova-sample";
 /// The same with what servers read in two ways.
-const AMBIGUOUS: [&str; 3] = ["nova%2Fsample", "nova%253Asample", "nova//sample"];
+const AMBIGUOUS_SEGMENTS: [&str; 3] = ["nova%2Fsample", "nova%253Asample", "nova//sample"];
 /// How many lengths of a shared path are tried beyond the shortest; a pattern of segments tells lengths apart.
 const MAX_LENGTHS: usize = 8;
 
 /// A path pattern of the compiled data.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Path {
+pub(super) enum CompiledPattern {
     Exact(String),
     Prefix(String),
     Segments(Vec<String>),
     SegmentsPrefix(Vec<String>),
 }
 
-impl Path {
+impl CompiledPattern {
     pub(super) fn is_wildcard(&self) -> bool {
         !matches!(self, Self::Exact(_))
     }
@@ -32,52 +32,52 @@ impl Path {
             (Self::Exact(_), _) => false,
             (Self::Prefix(own), Self::Exact(path) | Self::Prefix(path)) => path.starts_with(own.as_str()),
             (Self::Prefix(own), Self::Segments(path)) => {
-                let own = parts(own);
+                let own = split_prefix(own);
                 own.len() < path.len() && own.iter().zip(path).all(|(own, got)| own == got)
             }
             (Self::Prefix(own), Self::SegmentsPrefix(path)) => {
-                let own = parts(own);
+                let own = split_prefix(own);
                 own.len() <= path.len() && own.iter().zip(path).all(|(own, got)| own == got)
             }
             (Self::Segments(own), Self::Exact(path)) => segments_match(own, path, false),
-            (Self::Segments(own), Self::Segments(path)) => own.len() == path.len() && each(own, path),
+            (Self::Segments(own), Self::Segments(path)) => own.len() == path.len() && segments_cover(own, path),
             (Self::Segments(_), _) => false,
             (Self::SegmentsPrefix(own), Self::Exact(path)) => segments_match(own, path, true),
-            (Self::SegmentsPrefix(own), Self::Segments(path)) => own.len() < path.len() && each(own, path),
-            (Self::SegmentsPrefix(own), Self::SegmentsPrefix(path)) => own.len() <= path.len() && each(own, path),
+            (Self::SegmentsPrefix(own), Self::Segments(path)) => own.len() < path.len() && segments_cover(own, path),
+            (Self::SegmentsPrefix(own), Self::SegmentsPrefix(path)) => own.len() <= path.len() && segments_cover(own, path),
             (Self::SegmentsPrefix(own), Self::Prefix(path)) => {
-                let path = parts(path);
-                own.len() <= path.len() && each(own, &path)
+                let path = split_prefix(path);
+                own.len() <= path.len() && segments_cover(own, &path)
             }
         }
     }
 
     /// Paths that both patterns match: one of each length that could matter, and where there may be one, such with what servers
     /// read in two ways; none when they share no path.
-    pub(super) fn shared(&self, other: &Self) -> BTreeSet<String> {
-        let plain = self.shared_plain(other);
-        let ambiguous = AMBIGUOUS.iter().flat_map(|some| plain.iter().map(|path| path.replace(SOME, some)));
+    pub(super) fn shared_paths(&self, other: &Self) -> BTreeSet<String> {
+        let plain = self.unambiguous_shared_paths(other);
+        let ambiguous = AMBIGUOUS_SEGMENTS.iter().flat_map(|variant| plain.iter().map(|path| path.replace(SAMPLE_SEGMENT, variant)));
         let is_shared = |path: &String| [self, other].iter().all(|own| own.covers(&Self::Exact(path.clone())));
         let ambiguous: Vec<String> = ambiguous.filter(is_shared).collect();
         plain.into_iter().chain(ambiguous).collect()
     }
 
-    fn shared_plain(&self, other: &Self) -> BTreeSet<String> {
-        let (Some(own), Some(others)) = (Shape::of(self), Shape::of(other)) else {
+    fn unambiguous_shared_paths(&self, other: &Self) -> BTreeSet<String> {
+        let (Some(own), Some(others)) = (SegmentPattern::from_pattern(self), SegmentPattern::from_pattern(other)) else {
             let same = self == other;
-            return self.text().filter(|_| same).into_iter().collect();
+            return self.as_exact().filter(|_| same).into_iter().collect();
         };
-        let shortest = own.shortest().max(others.shortest());
-        let longest = own.longest().min(others.longest()).min(shortest.saturating_add(MAX_LENGTHS));
-        (shortest..=longest).filter_map(|length| own.joined(&others, length)).collect()
+        let min_len = own.min_len().max(others.min_len());
+        let max_len = own.max_len().min(others.max_len()).min(min_len.saturating_add(MAX_LENGTHS));
+        (min_len..=max_len).filter_map(|length| own.common_path(&others, length)).collect()
     }
 
-    fn text(&self) -> Option<String> {
+    fn as_exact(&self) -> Option<String> {
         if let Self::Exact(path) = self { Some(path.clone()) } else { None }
     }
 }
 
-impl std::fmt::Display for Path {
+impl std::fmt::Display for CompiledPattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Exact(path) => f.write_str(path),
@@ -89,63 +89,63 @@ impl std::fmt::Display for Path {
 }
 
 /// A pattern as segments.
-struct Shape {
+struct SegmentPattern {
     segments: Vec<Segment>,
     /// At least one more segment follows, whatever it is.
-    open: bool,
+    is_prefix: bool,
 }
 
 #[derive(Clone)]
 enum Segment {
-    Is(String),
+    Literal(String),
     /// One segment that `*` may stand for.
-    Plain,
+    Wildcard,
     /// Any segment, also an empty one.
     Any,
 }
 
-impl Shape {
+impl SegmentPattern {
     /// None for `*`, which is no path.
-    fn of(path: &Path) -> Option<Self> {
-        let literal = |text: &str| text.split('/').map(|part| Segment::Is(part.to_owned())).collect();
-        let starred = |all: &[String]| {
-            let one = |part: &String| if part == "*" { Segment::Plain } else { Segment::Is(part.clone()) };
-            all.iter().map(one).collect()
+    fn from_pattern(path: &CompiledPattern) -> Option<Self> {
+        let literal = |text: &str| text.split('/').map(|part| Segment::Literal(part.to_owned())).collect();
+        let with_wildcards = |segments: &[String]| {
+            let to_segment = |part: &String| if part == "*" { Segment::Wildcard } else { Segment::Literal(part.clone()) };
+            segments.iter().map(to_segment).collect()
         };
-        let (segments, open) = match path {
-            Path::Exact(path) => (literal(path.strip_prefix('/')?), false),
-            Path::Prefix(prefix) => (parts(prefix).into_iter().map(Segment::Is).collect(), true),
-            Path::Segments(all) => (starred(all), false),
-            Path::SegmentsPrefix(all) => (starred(all), true),
+        let (segments, is_prefix) = match path {
+            CompiledPattern::Exact(path) => (literal(path.strip_prefix('/')?), false),
+            CompiledPattern::Prefix(prefix) => (split_prefix(prefix).into_iter().map(Segment::Literal).collect(), true),
+            CompiledPattern::Segments(segments) => (with_wildcards(segments), false),
+            CompiledPattern::SegmentsPrefix(segments) => (with_wildcards(segments), true),
         };
-        Some(Self { segments, open })
+        Some(Self { segments, is_prefix })
     }
 
-    fn shortest(&self) -> usize {
-        self.segments.len() + usize::from(self.open)
+    fn min_len(&self) -> usize {
+        self.segments.len() + usize::from(self.is_prefix)
     }
 
-    fn longest(&self) -> usize {
-        if self.open { usize::MAX } else { self.segments.len() }
+    fn max_len(&self) -> usize {
+        if self.is_prefix { usize::MAX } else { self.segments.len() }
     }
 
-    fn at(&self, index: usize) -> Segment {
+    fn segment_at(&self, index: usize) -> Segment {
         self.segments.get(index).cloned().unwrap_or(Segment::Any)
     }
 
     /// A path of so many segments that both match.
-    fn joined(&self, other: &Self, length: usize) -> Option<String> {
+    fn common_path(&self, other: &Self, length: usize) -> Option<String> {
         let mut path = String::new();
         for index in 0..length {
             path.push('/');
-            path += &match (self.at(index), other.at(index)) {
-                (Segment::Is(own), Segment::Is(got)) => Some(own).filter(|own| *own == got)?,
-                (Segment::Is(text), Segment::Plain) | (Segment::Plain, Segment::Is(text)) => {
+            path += &match (self.segment_at(index), other.segment_at(index)) {
+                (Segment::Literal(own), Segment::Literal(got)) => Some(own).filter(|own| *own == got)?,
+                (Segment::Literal(text), Segment::Wildcard) | (Segment::Wildcard, Segment::Literal(text)) => {
                     let star = ["*".to_owned()];
                     Some(text).filter(|text| segments_match(&star, &format!("/{text}"), false))?
                 }
-                (Segment::Is(text), Segment::Any) | (Segment::Any, Segment::Is(text)) => text,
-                (Segment::Plain | Segment::Any, Segment::Plain | Segment::Any) => SOME.to_owned(),
+                (Segment::Literal(text), Segment::Any) | (Segment::Any, Segment::Literal(text)) => text,
+                (Segment::Wildcard | Segment::Any, Segment::Wildcard | Segment::Any) => SAMPLE_SEGMENT.to_owned(),
             };
         }
         Some(path)
@@ -153,14 +153,14 @@ impl Shape {
 }
 
 /// The segments of a prefix, which begins and ends with `/`.
-fn parts(prefix: &str) -> Vec<String> {
+fn split_prefix(prefix: &str) -> Vec<String> {
     let inner = prefix.trim_start_matches('/');
     let inner = inner.strip_suffix('/').unwrap_or(inner);
     if inner.is_empty() { Vec::new() } else { inner.split('/').map(str::to_owned).collect() }
 }
 
 /// Segment by segment; `*` covers another `*` and whatever segment the matcher lets it stand for.
-fn each(own: &[String], other: &[String]) -> bool {
+fn segments_cover(own: &[String], other: &[String]) -> bool {
     own.iter().zip(other).all(|(own, got)| {
         own == got || (own == "*" && got != "*" && segments_match(std::slice::from_ref(own), &format!("/{got}"), false))
     })
@@ -172,18 +172,18 @@ mod tests {
 
     use super::*;
 
-    fn path(text: &str) -> Path {
+    fn path(text: &str) -> CompiledPattern {
         match PathPattern::parse(text).expect(text) {
-            PathPattern::Exact(path) => Path::Exact(path),
-            PathPattern::Prefix(prefix) => Path::Prefix(prefix),
-            PathPattern::Segments(all) => Path::Segments(all),
-            PathPattern::SegmentsPrefix(all) => Path::SegmentsPrefix(all),
+            PathPattern::Exact(path) => CompiledPattern::Exact(path),
+            PathPattern::Prefix(prefix) => CompiledPattern::Prefix(prefix),
+            PathPattern::Segments(segments) => CompiledPattern::Segments(segments),
+            PathPattern::SegmentsPrefix(segments) => CompiledPattern::SegmentsPrefix(segments),
         }
     }
 
     #[test]
-    fn shared_paths_are_matched_by_both_patterns_and_missing_only_where_there_are_none() {
-        let all = [
+    fn finds_shared_paths_iff_overlapping() {
+        let patterns = [
             "*",
             "/",
             "/a",
@@ -202,14 +202,14 @@ mod tests {
             "/*/b/**",
             "/a/*/c/**",
         ];
-        let asked =
+        let probes =
             ["*", "/", "/a", "/a/", "/a/b", "/a;v/b", "/a/b/", "/a/b/c", "/a/x/c", "/x/b/c/d", "/a/b/c/d", "/z/z/z"];
-        for one in all {
-            for two in all {
-                let shared = path(one).shared(&path(two));
-                let both = |text: &str| [one, two].iter().all(|own| PathPattern::parse(own).expect(own).matches(text));
-                assert!(shared.iter().all(|text| both(text)), "{one} {two}: {shared:?}");
-                assert_eq!(shared.is_empty(), !asked.iter().any(|text| both(text)), "{one} {two}: {shared:?}");
+        for left in patterns {
+            for right in patterns {
+                let shared = path(left).shared_paths(&path(right));
+                let both = |text: &str| [left, right].iter().all(|own| PathPattern::parse(own).expect(own).matches(text));
+                assert!(shared.iter().all(|text| both(text)), "{left} {right}: {shared:?}");
+                assert_eq!(shared.is_empty(), !probes.iter().any(|text| both(text)), "{left} {right}: {shared:?}");
             }
         }
     }

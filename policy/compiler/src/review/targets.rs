@@ -2,45 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_engine::risk::{Found, Kind, or_none};
+use nova_engine::risk::{RiskSet, Kind, or_none};
 
-use super::flat::{Flat, NAMING, Target};
+use super::flat::{FlatData, DESTINATION_FIELDS, MergedTarget};
 use super::grant::join;
 use super::matcher::Matcher;
 
-type Targets = BTreeMap<(String, String), Target>;
+type Targets = BTreeMap<(String, String), MergedTarget>;
 
 /// A destination that was there, under its own name or under a wildcard, must lead to what it led to.
-pub(super) fn compare(live: &Flat, next: &Flat, found: &mut Found) {
-    let names = live.names.joined(&next.names);
+pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
+    let names = live.names.merged(&next.names);
     for (key, target) in &next.targets {
-        let shown = format!("{} -> {}", key.0, names.destination(&key.1));
-        let wider = if live.targets.contains_key(key) { None } else { covering(&live.targets, key) };
+        let label = format!("{} -> {}", key.0, names.destination(&key.1));
+        let wider = if live.targets.contains_key(key) { None } else { covering_target(&live.targets, key) };
         let before = live.targets.get(key).or(wider.as_ref());
-        ranges(&shown, before, target, found);
+        compare_addresses(&label, before, target, risks);
         match before {
-            Some(before) => members(&shown, before, target, found),
-            None => unknown(&shown, target, found),
+            Some(before) => compare_fields(&label, before, target, risks),
+            None => report_unknown_fields(&label, target, risks),
         }
     }
 }
 
 /// What the wider destinations of the same source lead to, without what names them.
-fn covering(targets: &Targets, (source, destination): &(String, String)) -> Option<Target> {
-    let own = matcher(destination);
-    let of_source = targets.range((source.clone(), String::new())..).take_while(|((name, _), _)| name == source);
-    let mut all = Target::default();
-    for (_, target) in of_source.filter(|((_, wider), _)| matcher(wider).covers(&own)) {
-        all.addresses.extend(&target.addresses);
-        for (name, values) in target.members.iter().filter(|(name, _)| !NAMING.contains(&name.as_str())) {
-            all.members.entry(name.clone()).or_default().extend(values.iter().cloned());
+fn covering_target(targets: &Targets, (source, destination): &(String, String)) -> Option<MergedTarget> {
+    let own = parse_destination(destination);
+    let source_targets = targets.range((source.clone(), String::new())..).take_while(|((name, _), _)| name == source);
+    let mut merged = MergedTarget::default();
+    for (_, target) in source_targets.filter(|((_, wider), _)| parse_destination(wider).covers(&own)) {
+        merged.addresses.extend(&target.addresses);
+        for (name, values) in target.fields.iter().filter(|(name, _)| !DESTINATION_FIELDS.contains(&name.as_str())) {
+            merged.fields.entry(name.clone()).or_default().extend(values.iter().cloned());
         }
     }
-    (!all.members.is_empty()).then_some(all)
+    (!merged.fields.is_empty()).then_some(merged)
 }
 
 /// A destination as targets name it.
-fn matcher(destination: &str) -> Matcher {
+fn parse_destination(destination: &str) -> Matcher {
     let (name, port) = destination.rsplit_once(':').unwrap_or((destination, ""));
     let (port, network) = (port.to_owned(), name.parse::<ipnet::IpNet>());
     match (name.strip_prefix('*'), network) {
@@ -50,47 +50,47 @@ fn matcher(destination: &str) -> Matcher {
     }
 }
 
-fn ranges(shown: &str, before: Option<&Target>, after: &Target, found: &mut Found) {
+fn compare_addresses(label: &str, before: Option<&MergedTarget>, after: &MergedTarget, risks: &mut RiskSet) {
     let known = before.map(|target| target.addresses.as_slice()).unwrap_or_default();
     let new: Vec<_> = after.addresses.iter().filter(|range| !known.iter().any(|own| own.contains(*range))).collect();
     if !new.is_empty() {
-        found.add(Kind::WiderRange, shown, "", or_none(&join(known)), join(new));
+        risks.add(Kind::WiderRange, label, "", or_none(&join(known)), join(new));
     }
 }
 
-fn members(shown: &str, before: &Target, after: &Target, found: &mut Found) {
-    let none = BTreeSet::new();
-    let all: BTreeSet<&String> = before.members.keys().chain(after.members.keys()).collect();
+fn compare_fields(label: &str, before: &MergedTarget, after: &MergedTarget, risks: &mut RiskSet) {
+    let empty = BTreeSet::new();
+    let names: BTreeSet<&String> = before.fields.keys().chain(after.fields.keys()).collect();
     // What is covered by a wider destination has a name of its own.
-    let names_it = |name: &String| NAMING.contains(&name.as_str()) && !before.members.contains_key(name);
-    for name in all.into_iter().filter(|name| !names_it(name)) {
-        let (was, is) = (before.members.get(name).unwrap_or(&none), after.members.get(name).unwrap_or(&none));
+    let is_new_identifier = |name: &String| DESTINATION_FIELDS.contains(&name.as_str()) && !before.fields.contains_key(name);
+    for name in names.into_iter().filter(|name| !is_new_identifier(name)) {
+        let (old, new) = (before.fields.get(name).unwrap_or(&empty), after.fields.get(name).unwrap_or(&empty));
         // A value that only some rules had may go; one that comes, or a member that goes altogether, is a change.
-        if is.is_subset(was) && is.is_empty() == was.is_empty() {
+        if new.is_subset(old) && new.is_empty() == old.is_empty() {
             continue;
         }
         let text = |values: &BTreeSet<String>| format!("{name}: {}", or_none(&join(values)));
-        found.add(kind_of(name), shown, "", text(was), text(is));
+        risks.add(risk_kind(name), label, "", text(old), text(new));
     }
 }
 
 /// Nobody says what a member that this build does not know does to a destination that was not there.
-fn unknown(shown: &str, target: &Target, found: &mut Found) {
-    for (name, values) in target.members.iter().filter(|(name, _)| kind_of(name) == Kind::UnknownDifference) {
-        found.add(Kind::UnknownDifference, shown, "", "(no such pair)", format!("{name}: {}", join(values)));
+fn report_unknown_fields(label: &str, target: &MergedTarget, risks: &mut RiskSet) {
+    for (name, values) in target.fields.iter().filter(|(name, _)| risk_kind(name) == Kind::UnknownDifference) {
+        risks.add(Kind::UnknownDifference, label, "", "(no such pair)", format!("{name}: {}", join(values)));
     }
 }
 
 /// The risk that a changed member of a target is.
-pub(super) fn kind_of(member: &str) -> Kind {
-    match member {
+pub(super) fn risk_kind(field: &str) -> Kind {
+    match field {
         "tls" | "intercept" | "sni_optional" => Kind::TlsChanged,
         "via" => Kind::RouteChanged,
         "ca" => Kind::CaChanged,
         "spiffe_id" | "workload" => Kind::IdentityChanged,
         "port_name" | "mode" | "protocol" | "grpc" => Kind::PortChanged,
         // What names the destination, or the list of its other names, which are pairs of their own.
-        name if NAMING.contains(&name) => Kind::PortChanged,
+        name if DESTINATION_FIELDS.contains(&name) => Kind::PortChanged,
         _ => Kind::UnknownDifference,
     }
 }

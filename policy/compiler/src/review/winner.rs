@@ -7,168 +7,168 @@
 use std::collections::BTreeSet;
 
 use nova_engine::condition;
-use nova_engine::condition::{About, Effect, Member, Words};
+use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, StringSet};
 use nova_engine::path::Ambiguity;
-use nova_engine::risk::{Found, Kind, or_none};
+use nova_engine::risk::{RiskSet, Kind, or_none};
 
-use super::compare::{covering, patterns};
-use super::cover::shown;
-use super::flat::{Flat, Key};
-use super::grant::{Grant, Leads, join};
-use super::pattern::Path;
-use super::targets::kind_of;
+use super::compare::{covering_rules, patterns};
+use super::cover::format_pair;
+use super::flat::{FlatData, PairKey};
+use super::grant::{Grant, GrantTarget, join};
+use super::pattern::CompiledPattern;
+use super::targets::risk_kind;
 
 /// More patterns than this for one destination are not asked about one by one.
 const MAX_PATTERNS: usize = 128;
 /// A method that only a rule for all methods has.
-const OTHER: &str = "NOVA-SAMPLE";
+const UNLISTED_METHOD: &str = "NOVA-SAMPLE";
 
 /// What a granted request carries.
-type Carried<'g> = (&'g str, &'g Leads);
+type Outcome<'g> = (&'g str, &'g GrantTarget);
 
 /// One request, or bytes that nobody looks at.
-struct Asked<'a> {
-    request: Option<(&'a str, &'a Path)>,
-    more: &'a Mix,
+struct Sample<'a> {
+    request: Option<(&'a str, &'a CompiledPattern)>,
+    attributes: &'a Attributes,
 }
 
 /// What else tells requests apart: for each of [`apart`] a value that lets the request through, or none when it has nothing that the
 /// member speaks of.
-type Mix = Vec<(&'static Member, Option<String>)>;
+type Attributes = Vec<(&'static ReviewField, Option<String>)>;
 
 /// What may tell requests of one method and path apart: members of conditions that are not about the pair. What a path has that
 /// servers read in two ways it says itself.
-fn apart() -> impl Iterator<Item = &'static Member> {
-    let of_paths = |member: &Member| Ambiguity::ALL.iter().any(|ambiguity| ambiguity.option() == member.name);
-    let asked = condition::ALL.iter().filter(|condition| condition.about() != About::Pair);
-    asked.flat_map(|condition| condition.members()).filter(move |member| !of_paths(member))
+fn distinguishing_members() -> impl Iterator<Item = &'static ReviewField> {
+    let is_path_option = |member: &ReviewField| Ambiguity::ALL.iter().any(|ambiguity| ambiguity.option() == member.name);
+    let conditions = condition::ALL.iter().filter(|condition| condition.scope() != ConditionScope::Pair);
+    conditions.flat_map(|condition| condition.fields()).filter(move |member| !is_path_option(member))
 }
 
 /// What requests carry that both bundles let through.
-pub(super) fn compare(live: &Flat, next: &Flat, found: &mut Found) {
-    let names = live.names.joined(&next.names);
+pub(super) fn compare(live: &FlatData, next: &FlatData, findings: &mut RiskSet) {
+    let names = live.names.merged(&next.names);
     for (scope, after) in next.scopes.iter().filter(|(scope, _)| scope[1] == "egress") {
         let Some(before) = live.scopes.get(scope) else { continue };
-        let (was, is) = (patterns(before), patterns(after));
-        let keys: BTreeSet<&Key> = before.keys().chain(after.keys()).collect();
+        let (old_patterns, new_patterns) = (patterns(before), patterns(after));
+        let keys: BTreeSet<&PairKey> = before.keys().chain(after.keys()).collect();
         for key in keys {
             let Some(pair) = after.get(key).or_else(|| before.get(key)) else { continue };
-            let old = ranked(covering(before, &was, key, &pair.matcher));
-            let new = ranked(covering(after, &is, key, &pair.matcher));
-            let all: BTreeSet<Carried<'_>> = old.iter().chain(&new).map(|rule| carried(rule)).collect();
-            if !old.is_empty() && !new.is_empty() && all.len() > 1 {
-                destination(&shown(scope, key, &pair.matcher, &names), &old, &new, found);
+            let old = sort_by_rank(covering_rules(before, &old_patterns, key, &pair.matcher));
+            let new = sort_by_rank(covering_rules(after, &new_patterns, key, &pair.matcher));
+            let outcomes: BTreeSet<Outcome<'_>> = old.iter().chain(&new).map(|rule| outcome(rule)).collect();
+            if !old.is_empty() && !new.is_empty() && outcomes.len() > 1 {
+                compare_destination(&format_pair(scope, key, &pair.matcher, &names), &old, &new, findings);
             }
         }
     }
 }
 
-fn ranked(mut rules: Vec<&Grant>) -> Vec<&Grant> {
+fn sort_by_rank(mut rules: Vec<&Grant>) -> Vec<&Grant> {
     rules.sort_by_key(|rule| rule.rank);
     rules
 }
 
-fn carried(rule: &Grant) -> Carried<'_> {
-    (&rule.credential, &rule.leads)
+fn outcome(rule: &Grant) -> Outcome<'_> {
+    (&rule.credential, &rule.target)
 }
 
-fn destination(shown: &str, old: &[&Grant], new: &[&Grant], found: &mut Found) {
-    let patterns: BTreeSet<&Path> = old.iter().chain(new).flat_map(|rule| &rule.paths).collect();
-    let mixes = mixes(old, new);
-    if patterns.len() > MAX_PATTERNS || mixes.len() > MAX_PATTERNS {
+fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings: &mut RiskSet) {
+    let patterns: BTreeSet<&CompiledPattern> = old.iter().chain(new).flat_map(|rule| &rule.paths).collect();
+    let combinations = attribute_combinations(old, new);
+    if patterns.len() > MAX_PATTERNS || combinations.len() > MAX_PATTERNS {
         let content =
             |rules: &[&Grant]| rules.iter().map(|rule| Grant { rank: 0, ..(*rule).clone() }).collect::<Vec<_>>();
         if content(old) != content(new) {
             let text = format!("one of {} patterns", patterns.len());
-            found.add(Kind::RuleOrder, shown, "", text, "too many rules carry different things to compare them");
+            findings.add(Kind::RuleOrder, pair_name, "", text, "too many rules carry different things to compare them");
         }
         return;
     }
     let paths: BTreeSet<String> =
-        patterns.iter().flat_map(|one| patterns.iter().flat_map(|two| one.shared(two))).collect();
-    let paths: Vec<Path> = paths.into_iter().map(Path::Exact).collect();
+        patterns.iter().flat_map(|a| patterns.iter().flat_map(|b| a.shared_paths(b))).collect();
+    let paths: Vec<CompiledPattern> = paths.into_iter().map(CompiledPattern::Exact).collect();
     let methods = old.iter().chain(new).flat_map(|rule| &rule.methods).map(String::as_str);
-    let methods: BTreeSet<&str> = methods.filter(|name| *name != "*").chain([OTHER]).collect();
+    let methods: BTreeSet<&str> = methods.filter(|name| *name != "*").chain([UNLISTED_METHOD]).collect();
     let requests = paths.iter().flat_map(|path| methods.iter().map(move |method| Some((*method, path))));
     for request in requests.chain([None]) {
-        for more in &mixes {
-            compared(shown, &Asked { request, more }, old, new, found);
+        for attributes in &combinations {
+            compare_sample(pair_name, &Sample { request, attributes }, old, new, findings);
         }
     }
 }
 
 /// Every mix of what rules ask for or grant beside methods and paths. What is granted tells requests apart where no rule names it too,
 /// since rules without an `http` block grant it.
-fn mixes(old: &[&Grant], new: &[&Grant]) -> Vec<Mix> {
-    let mut mixes = vec![Mix::new()];
-    for member in apart() {
+fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
+    let mut combinations = vec![Attributes::new()];
+    for member in distinguishing_members() {
         let mut values: BTreeSet<Option<String>> = BTreeSet::from([None]);
-        let written = old.iter().chain(new).filter_map(|rule| rule.rest.get(member.name));
-        values.extend(written.flat_map(|value| single(value)).map(Some));
-        if values.len() == 1 && member.effect == Effect::Widens {
+        let configured = old.iter().chain(new).filter_map(|rule| rule.other_fields.get(member.name));
+        values.extend(configured.flat_map(|value| singletons(value)).map(Some));
+        if values.len() == 1 && member.effect == FieldEffect::Widens {
             values.insert(Some(String::new()));
         }
-        let with = |mix: &Mix, value: &Option<String>| mix.iter().cloned().chain([(member, value.clone())]).collect();
-        mixes = mixes.iter().flat_map(|mix| values.iter().map(|value| with(mix, value))).collect();
-        if mixes.len() > MAX_PATTERNS {
+        let extend = |combination: &Attributes, value: &Option<String>| combination.iter().cloned().chain([(member, value.clone())]).collect();
+        combinations = combinations.iter().flat_map(|combination| values.iter().map(|value| extend(combination, value))).collect();
+        if combinations.len() > MAX_PATTERNS {
             break;
         }
     }
-    mixes
+    combinations
 }
 
 /// The words of a set, each as a set of its own, since a request has one of them; any other value as it is.
-fn single(value: &str) -> Vec<String> {
-    match serde_json::from_str::<Words>(value) {
-        Ok(words) => words.keys().map(|word| serde_json::json!({word: true}).to_string()).collect(),
+fn singletons(value: &str) -> Vec<String> {
+    match serde_json::from_str::<StringSet>(value) {
+        Ok(set) => set.keys().map(|value| serde_json::json!({value: true}).to_string()).collect(),
         Err(_) => vec![value.to_owned()],
     }
 }
 
-fn compared(shown: &str, asked: &Asked<'_>, old: &[&Grant], new: &[&Grant], found: &mut Found) {
-    let winner = |rules: &[&'_ Grant]| rules.iter().position(|rule| asked.matches(rule));
-    let (Some(was), Some(is)) = (winner(old), winner(new)) else { return };
-    let (was, is) = (old[was], new[is]);
-    if carried(was) == carried(is) {
+fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&Grant], findings: &mut RiskSet) {
+    let winner = |rules: &[&'_ Grant]| rules.iter().position(|rule| sample.matches(rule));
+    let (Some(old_winner), Some(new_winner)) = (winner(old), winner(new)) else { return };
+    let (old_winner, new_winner) = (old[old_winner], new[new_winner]);
+    if outcome(old_winner) == outcome(new_winner) {
         return;
     }
     // Both could be had before and after: then they have only swapped places.
     let offers = |rules: &[&Grant], wanted: &Grant| {
-        rules.iter().any(|rule| asked.matches(rule) && carried(rule) == carried(wanted))
+        rules.iter().any(|rule| sample.matches(rule) && outcome(rule) == outcome(wanted))
     };
-    if offers(old, is) && offers(new, was) {
-        found.add(Kind::RuleOrder, shown, &is.id, format!("{} first", was.id), format!("{} first", is.id));
+    if offers(old, new_winner) && offers(new, old_winner) {
+        findings.add(Kind::RuleOrder, pair_name, &new_winner.id, format!("{} first", old_winner.id), format!("{} first", new_winner.id));
         return;
     }
-    if was.credential != is.credential {
-        found.add(Kind::CredentialChanged, shown, &is.id, or_none(&was.credential), or_none(&is.credential));
+    if old_winner.credential != new_winner.credential {
+        findings.add(Kind::CredentialChanged, pair_name, &new_winner.id, or_none(&old_winner.credential), or_none(&new_winner.credential));
     }
-    leads(shown, &was.leads, &is.leads, found);
+    compare_targets(pair_name, &old_winner.target, &new_winner.target, findings);
 }
 
-fn leads(shown: &str, was: &Leads, is: &Leads, found: &mut Found) {
-    let new: Vec<_> =
-        is.addresses.iter().filter(|range| !was.addresses.iter().any(|own| own.contains(*range))).collect();
-    if !new.is_empty() {
-        found.add(Kind::WiderRange, shown, "", or_none(&join(&was.addresses)), join(new));
+fn compare_targets(pair_name: &str, old: &GrantTarget, new: &GrantTarget, findings: &mut RiskSet) {
+    let added: Vec<_> =
+        new.addresses.iter().filter(|range| !old.addresses.iter().any(|existing| existing.contains(*range))).collect();
+    if !added.is_empty() {
+        findings.add(Kind::WiderRange, pair_name, "", or_none(&join(&old.addresses)), join(added));
     }
-    let names: BTreeSet<&String> = was.members.keys().chain(is.members.keys()).collect();
-    for name in names.into_iter().filter(|name| was.members.get(*name) != is.members.get(*name)) {
-        let text = |side: &Leads| format!("{name}: {}", or_none(side.members.get(name).map_or("", String::as_str)));
-        found.add(kind_of(name), shown, "", text(was), text(is));
+    let names: BTreeSet<&String> = old.fields.keys().chain(new.fields.keys()).collect();
+    for name in names.into_iter().filter(|name| old.fields.get(*name) != new.fields.get(*name)) {
+        let describe = |side: &GrantTarget| format!("{name}: {}", or_none(side.fields.get(name).map_or("", String::as_str)));
+        findings.add(risk_kind(name), pair_name, "", describe(old), describe(new));
     }
 }
 
-impl Asked<'_> {
+impl Sample<'_> {
     fn matches(&self, rule: &Grant) -> bool {
-        let more = self.more.iter().all(|(member, value)| rule.lets(member, value.as_deref()));
-        let request = match self.request {
+        let attributes_match = self.attributes.iter().all(|(member, value)| rule.allows_field_value(member, value.as_deref()));
+        let request_matches = match self.request {
             Some((method, path)) => {
-                let is_accepted = !matches!(path, Path::Exact(text) if !rule.accepts(text));
+                let is_accepted = !matches!(path, CompiledPattern::Exact(text) if !rule.allows_ambiguities_in(text));
                 rule.has_method(method) && rule.covers_path(path) && is_accepted
             }
             None => rule.l4,
         };
-        more && request
+        attributes_match && request_matches
     }
 }

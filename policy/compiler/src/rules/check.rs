@@ -2,14 +2,14 @@
 
 use ipnet::IpNet;
 use nova_engine::condition;
-use nova_engine::condition::Callee;
+use nova_engine::condition::DestinationKind;
 use nova_engine::data::UpstreamTls;
 use nova_model::yaml::Reader;
 
 use super::{Destination, ExternalCa, HostPattern, Rule, RuleSet, Source, UriPattern};
 
 /// Ranges no rule may open: they reach the machine itself, its metadata service, or everybody at once.
-const FORBIDDEN: [(&str, &str); 20] = [
+const FORBIDDEN_RANGES: [(&str, &str); 20] = [
     ("0.0.0.0/8", "unspecified"),
     ("169.254.0.0/16", "link-local and metadata"),
     ("224.0.0.0/4", "multicast"),
@@ -32,7 +32,7 @@ const FORBIDDEN: [(&str, &str); 20] = [
     ("2001::/32", "Teredo, which hides an IPv4 address"),
 ];
 /// Ranges whose addresses carry an IPv4 address from this bit on, and reach that.
-const CARRIERS: [(&str, u8); 3] = [("::/96", 96), ("64:ff9b::/96", 96), ("2002::/16", 16)];
+const IPV4_EMBEDDING_RANGES: [(&str, u8); 3] = [("::/96", 96), ("64:ff9b::/96", 96), ("2002::/16", 16)];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
 /// Notes what is wrong with the rule as it stands.
@@ -40,40 +40,40 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
     let from_workload = matches!(rule.from, Source::Workload(_) | Source::Labels(_));
     let to_workload = matches!(rule.to, Destination::Workload { .. } | Destination::Labels { .. });
     if !from_workload && !to_workload {
-        reader.fail(rule.at, "neither side is a workload", "name a workload in from or in to");
+        reader.fail(rule.position, "neither side is a workload", "name a workload in from or in to");
     } else {
         let to = match &rule.to {
-            Destination::Icmp { .. } => Callee::Pinged,
-            _ if to_workload => Callee::Workload,
-            _ => Callee::Outside,
+            Destination::Icmp { .. } => DestinationKind::Icmp,
+            _ if to_workload => DestinationKind::Workload,
+            _ => DestinationKind::External,
         };
-        let misplaced = condition::ALL.iter().filter_map(|condition| condition.misplaced(&rule.entry, to));
-        misplaced.for_each(|(message, remedy)| reader.fail(rule.at, message, remedy));
+        let misplaced = condition::ALL.iter().filter_map(|condition| condition.validate(&rule.entry, to));
+        misplaced.for_each(|(message, remedy)| reader.fail(rule.position, message, remedy));
     }
     if let Source::External { ca, .. } = &rule.from {
-        known_ca(reader, rule, ca, &set.external_cas);
+        check_ca_exists(reader, rule, ca, &set.external_cas);
     }
     if let Destination::External { ca: Some(ca), .. } = &rule.to {
-        known_ca(reader, rule, ca, &set.external_cas);
-        if set.external_cas.iter().any(|known| known.name == *ca && known.certificates.is_empty()) {
+        check_ca_exists(reader, rule, ca, &set.external_cas);
+        if set.external_cas.iter().any(|candidate| candidate.name == *ca && candidate.certificates.is_empty()) {
             let remedy = "name a CA with certificates: a federated trust domain vouches for SPIFFE IDs, not for hosts";
-            reader.fail(rule.at, format!("{ca:?} cannot vouch for a host"), remedy);
+            reader.fail(rule.position, format!("{ca:?} cannot vouch for a host"), remedy);
         }
     }
     match &rule.to {
-        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => range(reader, rule, cidr, lab),
+        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule, cidr, lab),
         Destination::External { addresses, .. } => {
             for cidr in addresses {
-                range(reader, rule, cidr, lab);
+                check_range(reader, rule, cidr, lab);
             }
         }
         _ => {}
     }
-    credential(reader, rule, set);
+    check_credential(reader, rule, set);
 }
 
 /// An external CA must not speak for our own trust domain.
-pub(crate) fn foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
+pub(crate) fn is_foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
     let text = match uri {
         UriPattern::Exact(id) => id.as_str(),
         UriPattern::Prefix(prefix) => prefix,
@@ -82,31 +82,31 @@ pub(crate) fn foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
     domain != Some(trust_domain)
 }
 
-fn known_ca(reader: &mut Reader<'_>, rule: &Rule, ca: &str, cas: &[ExternalCa]) {
-    if !cas.iter().any(|known| known.name == ca) {
-        reader.fail(rule.at, format!("unknown external CA {ca:?}"), "add it under external_cas");
+fn check_ca_exists(reader: &mut Reader<'_>, rule: &Rule, ca: &str, cas: &[ExternalCa]) {
+    if !cas.iter().any(|candidate| candidate.name == ca) {
+        reader.fail(rule.position, format!("unknown external CA {ca:?}"), "add it under external_cas");
     }
 }
 
-fn range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
-    let reached = carried(cidr).unwrap_or(*cidr);
-    let overlaps = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&reached) || reached.contains(&net));
-    for (net, what) in FORBIDDEN {
+fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
+    let effective = embedded_ipv4(cidr).unwrap_or(*cidr);
+    let overlaps = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&effective) || effective.contains(&net));
+    for (net, description) in FORBIDDEN_RANGES {
         if overlaps(net) {
             reader.fail(
-                rule.at,
-                format!("destination {cidr} overlaps {net} ({what})"),
+                rule.position,
+                format!("destination {cidr} overlaps {net} ({description})"),
                 "list smaller ranges without it",
             );
         }
     }
-    for (net, _) in CARRIERS.into_iter().filter(|(net, _)| reached == *cidr && overlaps(net)) {
+    for (net, _) in IPV4_EMBEDDING_RANGES.into_iter().filter(|(net, _)| effective == *cidr && overlaps(net)) {
         let message = format!("destination {cidr} contains {net}, whose addresses reach any IPv4 address");
-        reader.fail(rule.at, message, "list smaller ranges without it");
+        reader.fail(rule.position, message, "list smaller ranges without it");
     }
     if !lab && LOOPBACK.into_iter().any(overlaps) {
         reader.fail(
-            rule.at,
+            rule.position,
             format!("destination {cidr} overlaps loopback"),
             "leave loopback out (only labs may, --lab)",
         );
@@ -114,46 +114,46 @@ fn range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
 }
 
 /// The IPv4 range that the addresses of an IPv6 range carry.
-fn carried(cidr: &IpNet) -> Option<IpNet> {
+fn embedded_ipv4(cidr: &IpNet) -> Option<IpNet> {
     let IpNet::V6(v6) = cidr else { return None };
     // `::` and `::1` are addresses of their own.
     if v6.prefix_len() >= 127 && v6.addr().to_bits() <= 1 {
         return None;
     }
-    let (_, from) = CARRIERS.into_iter().find(|(net, _)| net.parse::<IpNet>().is_ok_and(|net| net.contains(cidr)))?;
-    let bits = u32::try_from(v6.addr().to_bits() >> (96 - from) & u128::from(u32::MAX)).ok()?;
-    let length = v6.prefix_len().saturating_sub(from).min(32);
+    let (_, offset) = IPV4_EMBEDDING_RANGES.into_iter().find(|(net, _)| net.parse::<IpNet>().is_ok_and(|net| net.contains(cidr)))?;
+    let bits = u32::try_from(v6.addr().to_bits() >> (96 - offset) & u128::from(u32::MAX)).ok()?;
+    let length = v6.prefix_len().saturating_sub(offset).min(32);
     Some(IpNet::V4(ipnet::Ipv4Net::new(bits.into(), length).ok()?.trunc()))
 }
 
-fn credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
+fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     let name = &rule.entry.credential;
     if name.is_empty() {
         return;
     }
     let declared = set.credentials.get(name);
     if declared.is_none() {
-        reader.fail(rule.at, format!("credential {name:?} is not declared"), "declare it under credentials");
+        reader.fail(rule.position, format!("credential {name:?} is not declared"), "declare it under credentials");
     }
     match &rule.to {
         Destination::External { host: HostPattern::Exact(host), .. } => {
             let hosts = declared.map(|entry| entry.hosts.as_slice()).unwrap_or_default();
-            if declared.is_some() && !hosts.iter().any(|known| known == host.as_str()) {
+            if declared.is_some() && !hosts.iter().any(|candidate| candidate == host.as_str()) {
                 reader.fail(
-                    rule.at,
+                    rule.position,
                     format!("credential {name:?} may not go to {host}, only to {}", hosts.join(", ")),
                     "ask its owner to add the host, or use another credential",
                 );
             }
         }
         Destination::External { .. } => {
-            reader.fail(rule.at, "a wildcard host with a credential", "name the one host that may see the credential");
+            reader.fail(rule.position, "a wildcard host with a credential", "name the one host that may see the credential");
         }
-        _ => reader.fail(rule.at, "a credential only goes to an external host", "remove it"),
+        _ => reader.fail(rule.position, "a credential only goes to an external host", "remove it"),
     }
     if rule.entry.l4 {
-        reader.fail(rule.at, "a credential needs an http block: it is a header", "add http with methods and paths");
+        reader.fail(rule.position, "a credential needs an http block: it is a header", "add http with methods and paths");
     } else if rule.tls != UpstreamTls::Originate {
-        reader.fail(rule.at, "a credential must not leave in plaintext", "use tls: originate");
+        reader.fail(rule.position, "a credential must not leave in plaintext", "use tls: originate");
     }
 }

@@ -6,7 +6,7 @@ use super::{Rule, Source};
 
 /// A kind of `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Caller {
+pub enum CallerKind {
     /// `workload` or `labels`, with or without `cidr`.
     Workload,
     /// `external_ca` with a name, with or without `cidr`.
@@ -19,64 +19,64 @@ pub enum Caller {
 
 /// One row: on ports of this mode and protocol, who may stand in `from` and whether requests can be matched.
 #[derive(Debug, Clone, Copy)]
-pub struct Legal {
+pub struct PortSupport {
     /// How the port is terminated.
     pub mode: Mode,
     /// What is spoken on it.
     pub protocol: Protocol,
     /// Legal callers.
-    pub from: &'static [Caller],
+    pub from: &'static [CallerKind],
     /// Which of `http` and `grpc` a rule may have.
     pub blocks: &'static [&'static str],
 }
 
-const PROVEN: &[Caller] = &[Caller::Workload, Caller::External];
-const PLACED: &[Caller] = &[Caller::Cidr, Caller::Token];
-const PLACE: &[Caller] = &[Caller::Cidr];
+const BY_CERTIFICATE: &[CallerKind] = &[CallerKind::Workload, CallerKind::External];
+const BY_CIDR_OR_TOKEN: &[CallerKind] = &[CallerKind::Cidr, CallerKind::Token];
+const BY_CIDR: &[CallerKind] = &[CallerKind::Cidr];
 
 /// Every combination there is. What is not listed is refused.
-pub const LEGAL: [Legal; 9] = [
-    Legal { mode: Mode::Mtls, protocol: Protocol::Http, from: PROVEN, blocks: &["http"] },
-    Legal { mode: Mode::Mtls, protocol: Protocol::Grpc, from: PROVEN, blocks: &["http", "grpc"] },
-    Legal { mode: Mode::Mtls, protocol: Protocol::Tcp, from: PROVEN, blocks: &[] },
-    Legal { mode: Mode::Tls, protocol: Protocol::Http, from: PLACED, blocks: &["http"] },
-    Legal { mode: Mode::Tls, protocol: Protocol::Grpc, from: PLACED, blocks: &["http", "grpc"] },
+pub const PORT_SUPPORT: [PortSupport; 9] = [
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Http, from: BY_CERTIFICATE, blocks: &["http"] },
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Grpc, from: BY_CERTIFICATE, blocks: &["http", "grpc"] },
+    PortSupport { mode: Mode::Mtls, protocol: Protocol::Tcp, from: BY_CERTIFICATE, blocks: &[] },
+    PortSupport { mode: Mode::Tls, protocol: Protocol::Http, from: BY_CIDR_OR_TOKEN, blocks: &["http"] },
+    PortSupport { mode: Mode::Tls, protocol: Protocol::Grpc, from: BY_CIDR_OR_TOKEN, blocks: &["http", "grpc"] },
     // A token stands in a request, and here nobody reads requests.
-    Legal { mode: Mode::Tls, protocol: Protocol::Tcp, from: PLACE, blocks: &[] },
-    Legal { mode: Mode::Tcp, protocol: Protocol::Http, from: PLACE, blocks: &["http"] },
-    Legal { mode: Mode::Tcp, protocol: Protocol::Grpc, from: PLACE, blocks: &["http", "grpc"] },
-    Legal { mode: Mode::Tcp, protocol: Protocol::Tcp, from: PLACE, blocks: &[] },
+    PortSupport { mode: Mode::Tls, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Http, from: BY_CIDR, blocks: &["http"] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Grpc, from: BY_CIDR, blocks: &["http", "grpc"] },
+    PortSupport { mode: Mode::Tcp, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
 ];
 
 /// The kind of a rule's caller.
-pub(crate) fn caller(rule: &Rule) -> Caller {
+pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
     match &rule.from {
-        Source::Workload(_) | Source::Labels(_) => Caller::Workload,
-        Source::External { .. } => Caller::External,
-        Source::Token(_) => Caller::Token,
-        Source::Range(_) => Caller::Cidr,
+        Source::Workload(_) | Source::Labels(_) => CallerKind::Workload,
+        Source::External { .. } => CallerKind::External,
+        Source::Token(_) => CallerKind::Token,
+        Source::Range(_) => CallerKind::Cidr,
     }
 }
 
 /// Why a rule does not fit a port: message and remedy.
-pub(crate) fn refusal(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
-    let row = LEGAL.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
-    let caller = caller(rule);
+pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
+    let row = PORT_SUPPORT.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
+    let caller = caller_kind(rule);
     if !row.from.contains(&caller) {
         return Some(match (caller, mode) {
-            (Caller::Workload | Caller::External, _) => (
+            (CallerKind::Workload | CallerKind::External, _) => (
                 "asks for no client certificate, so it cannot know its caller",
                 "set the port's mode to mtls, or use a cidr in from",
             ),
-            (Caller::Cidr, _) => (
+            (CallerKind::Cidr, _) => (
                 "is mtls: a cidr alone would let any valid certificate in",
                 "name a workload or an external_ca beside the cidr, or set the port's mode to tls or tcp",
             ),
-            (Caller::Token, Mode::Mtls) => {
+            (CallerKind::Token, Mode::Mtls) => {
                 ("is mtls: its callers are known by certificate, not by token", "set the port's mode to tls")
             }
-            (Caller::Token, Mode::Tcp) => ("would carry the token in plaintext", "set the port's mode to tls"),
-            (Caller::Token, Mode::Tls) => {
+            (CallerKind::Token, Mode::Tcp) => ("would carry the token in plaintext", "set the port's mode to tls"),
+            (CallerKind::Token, Mode::Tls) => {
                 ("has protocol tcp: nobody reads a token there", "set the port's protocol to http or grpc")
             }
         });

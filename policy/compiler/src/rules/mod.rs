@@ -10,9 +10,9 @@ mod requests;
 mod schema;
 mod source;
 
-pub(crate) use check::foreign_uri;
-pub(crate) use legal::refusal;
-pub use legal::{Caller, LEGAL, Legal};
+pub(crate) use check::is_foreign_uri;
+pub(crate) use legal::incompatibility;
+pub use legal::{CallerKind, PORT_SUPPORT, PortSupport};
 pub use schema::schema;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +63,7 @@ pub struct Rule {
     /// A ClientHello without a server name is accepted.
     pub sni_optional: bool,
     /// Where it stands.
-    pub at: Position,
+    pub position: Position,
 }
 
 /// Who calls.
@@ -167,7 +167,7 @@ pub struct ExternalCa {
     /// Certificates in DER.
     pub certificates: Vec<Vec<u8>>,
     /// Where it stands.
-    pub at: Position,
+    pub position: Position,
 }
 
 /// Reads the PEM files that a rules file names. Kept out of the parser, which touches no disk.

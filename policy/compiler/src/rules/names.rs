@@ -14,21 +14,21 @@ const RESERVED_CA_NAMES: [&str; 2] = ["spiffe", "nova"];
 const MAX_CERTIFICATES: usize = 16;
 
 /// A name of a credential, an owner or a proxy.
-pub(super) fn name(reader: &mut Reader<'_>, node: &Node, what: &str) -> Option<String> {
-    reader.parsed(node, what, "rename it", |text| plain_name(text).ok_or(NAME_RULE))
+pub(super) fn read_name(reader: &mut Reader<'_>, node: &Node, field: &str) -> Option<String> {
+    reader.parse_with(node, field, "rename it", |text| plain_name(text).ok_or(NAME_SYNTAX))
 }
 
-pub(super) fn ca_name(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
-    reader.parsed(node, "external CA name", "rename it", |text| match plain_name(text) {
+pub(super) fn read_ca_name(reader: &mut Reader<'_>, node: &Node) -> Option<String> {
+    reader.parse_with(node, "external CA name", "rename it", |text| match plain_name(text) {
         Some(name) if RESERVED_CA_NAMES.contains(&name.as_str()) => Err("it stands for our own trust bundle"),
         Some(name) => Ok(name),
-        None => Err(NAME_RULE),
+        None => Err(NAME_SYNTAX),
     })
 }
 
 /// The certificates of a CA, or of a self-signed server, in DER.
-pub(super) fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-    let mut all = Vec::new();
+pub(super) fn parse_certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    let mut certificates = Vec::new();
     for item in CertificateDer::pem_slice_iter(pem) {
         let der = item.map_err(|error| format!("not PEM: {error:?}"))?;
         let (rest, certificate) =
@@ -36,33 +36,33 @@ pub(super) fn certificates(pem: &[u8]) -> Result<Vec<Vec<u8>>, String> {
         if !rest.is_empty() || !(certificate.is_ca() || certificate.subject() == certificate.issuer()) {
             return Err("a certificate in it is not a CA certificate and not self-signed".to_owned());
         }
-        all.push(der.to_vec());
+        certificates.push(der.to_vec());
     }
-    match all.len() {
+    match certificates.len() {
         0 => Err("no certificate in it".to_owned()),
-        1..=MAX_CERTIFICATES => Ok(all),
+        1..=MAX_CERTIFICATES => Ok(certificates),
         _ => Err(format!("more than {MAX_CERTIFICATES} certificates")),
     }
 }
 
-const NAME_RULE: &str = "1 to 63 of a-z, 0-9 and '-'";
+const NAME_SYNTAX: &str = "1 to 63 of a-z, 0-9 and '-'";
 
 fn plain_name(text: &str) -> Option<String> {
     is_plain_name(text).then(|| text.to_owned())
 }
 
 /// An exact name, or `*.` and a suffix, of a host that is none of our own.
-pub(super) fn host_pattern(text: &str) -> Result<HostPattern, String> {
-    let show = |error: nova_model::host::HostError| error.to_string();
+pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, String> {
+    let to_message = |error: nova_model::host::HostError| error.to_string();
     let (name, wildcard) = match text.strip_prefix("*.") {
         Some(name) => (name, true),
         None => (text, false),
     };
-    let host = Host::parse(name).map_err(show)?;
+    let host = Host::parse(name).map_err(to_message)?;
     if host.address().is_some() {
         return Err("an address is not a name".to_owned());
     }
-    if host.is_special_name() || (wildcard && host.has_special_name_below()) {
+    if host.is_special_name() || (wildcard && host.is_parent_of_special_name()) {
         return Err("it names the machine itself or a metadata service".to_owned());
     }
     if host.as_str() == "nova" || host.as_str().ends_with(".nova") {

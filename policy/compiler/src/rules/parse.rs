@@ -15,7 +15,7 @@ use super::{
 /// Most external CAs of a file.
 const MAX_CAS: usize = 64;
 /// Most revoked profiles of a file.
-const MAX_REVOKED: usize = 10_000;
+const MAX_REVOKED_PROFILES: usize = 10_000;
 /// Keys of the file.
 pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials", "revoked_profiles"];
 /// Keys of an external CA.
@@ -33,27 +33,27 @@ pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, repor
         _ => {
             let Some(map) = reader.map(&root, "the file", &FILE_KEYS) else { return set };
             if let Some(cas) = map.get("external_cas") {
-                set.external_cas = external_cas(&mut reader, cas, load);
+                set.external_cas = read_external_cas(&mut reader, cas, load);
             }
             if let Some(list) = map.get("credentials") {
                 set.credentials = credentials::read(&mut reader, list);
             }
             if let Some(list) = map.get("revoked_profiles") {
-                set.revoked_profiles = revoked_profiles(&mut reader, list);
+                set.revoked_profiles = read_revoked_profiles(&mut reader, list);
             }
-            let Some(list) = reader.need(&map, "rules", "[]") else { return set };
+            let Some(list) = reader.require(&map, "rules", "[]") else { return set };
             list
         }
     };
-    let mut seen: BTreeMap<String, usize> = BTreeMap::new();
+    let mut id_lines: BTreeMap<String, usize> = BTreeMap::new();
     for node in reader.list(list, "rules", MAX_RULES) {
         if reader.report.is_full() {
             break;
         }
         reader.subject = String::new();
-        let Some(rule) = rule(&mut reader, node) else { continue };
-        if let Some(line) = seen.insert(rule.entry.id.clone(), rule.at.line) {
-            reader.fail(rule.at, format!("the id is already used on line {line}"), "give every rule an id of its own");
+        let Some(rule) = read_rule(&mut reader, node) else { continue };
+        if let Some(line) = id_lines.insert(rule.entry.id.clone(), rule.position.line) {
+            reader.fail(rule.position, format!("the id is already used on line {line}"), "give every rule an id of its own");
         }
         check::rule(&mut reader, &rule, &set, lab);
         set.rules.push(rule);
@@ -61,92 +61,92 @@ pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, repor
     set
 }
 
-fn rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
+fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
     let map = reader.any_map(node, "the rule")?;
     // The id first, so that every later message can name the rule.
     let id = reader
-        .need(&map, "id", "x-to-a")
-        .and_then(|node| reader.parsed(node, "id", "use 1 to 63 of a-z, 0-9 and '-'", |text| RuleId::new(text)));
+        .require(&map, "id", "x-to-a")
+        .and_then(|node| reader.parse_with(node, "id", "use 1 to 63 of a-z, 0-9 and '-'", |text| RuleId::new(text)));
     if let Some(id) = &id {
         reader.subject = format!("rule {id}");
     }
     let map = Block::Rule.map(reader, node, &KEYS)?;
     let tenant = reader
-        .need(&map, "tenant", "t")
-        .and_then(|node| reader.parsed(node, "tenant", "rename it", |text| TenantId::new(text)));
+        .require(&map, "tenant", "t")
+        .and_then(|node| reader.parse_with(node, "tenant", "rename it", |text| TenantId::new(text)));
     let mut entry = RuleEntry::default();
-    let from = reader.need(&map, "from", "{ workload: x }").and_then(|node| source::read(reader, node, &mut entry));
+    let from = reader.require(&map, "from", "{ workload: x }").and_then(|node| source::read(reader, node, &mut entry));
     let to = reader
-        .need(&map, "to", "{ workload: service-a, port: https }")
+        .require(&map, "to", "{ workload: service-a, port: https }")
         .and_then(|node| destination::read(reader, node));
     let grpc = requests::read(reader, &map, &mut entry)?;
     Block::Rule.read(reader, &map, &mut entry)?;
     if let Some(node) = map.get("credential") {
-        entry.credential = names::name(reader, node, "credential")?;
+        entry.credential = names::read_name(reader, node, "credential")?;
     }
     entry.audit = map.get("audit").and_then(|node| reader.flag(node, "audit")).unwrap_or(false);
     let (from, to) = (from?, to?);
-    let (tls, intercept) = requests::tls(reader, &map, &to, !entry.l4);
-    let sni_optional = requests::sni_optional(reader, &map, &to, !entry.l4);
+    let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
+    let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     entry.id = id?.to_string();
-    Some(Rule { tenant: tenant?, from, to, entry, grpc, tls, intercept, sni_optional, at: map.at })
+    Some(Rule { tenant: tenant?, from, to, entry, grpc, tls, intercept, sni_optional, position: map.position })
 }
 
-fn revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {
+fn read_revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {
     let remedy = "write the hash that `nova-policy profile verify` prints";
-    let hash = |text: &str| if is_sha256(text) { Ok(text.to_owned()) } else { Err("not 64 of 0-9 and a-f") };
-    let all = reader.list(node, "revoked_profiles", MAX_REVOKED).iter();
-    all.filter_map(|node| reader.parsed(node, "revoked_profiles", remedy, hash)).collect()
+    let parse_hash = |text: &str| if is_sha256(text) { Ok(text.to_owned()) } else { Err("not 64 of 0-9 and a-f") };
+    let nodes = reader.list(node, "revoked_profiles", MAX_REVOKED_PROFILES).iter();
+    nodes.filter_map(|node| reader.parse_with(node, "revoked_profiles", remedy, parse_hash)).collect()
 }
 
-fn external_cas(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Vec<ExternalCa> {
-    let mut all: Vec<ExternalCa> = Vec::new();
+fn read_external_cas(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Vec<ExternalCa> {
+    let mut cas: Vec<ExternalCa> = Vec::new();
     for node in reader.list(node, "external_cas", MAX_CAS) {
-        let Some(ca) = external_ca(reader, node, load) else { continue };
-        if all.iter().any(|other| other.name == ca.name) {
-            reader.fail(ca.at, format!("external CA {:?} is there twice", ca.name), "rename one");
+        let Some(ca) = read_external_ca(reader, node, load) else { continue };
+        if cas.iter().any(|other| other.name == ca.name) {
+            reader.fail(ca.position, format!("external CA {:?} is there twice", ca.name), "rename one");
         }
-        all.push(ca);
+        cas.push(ca);
     }
-    all
+    cas
 }
 
-fn external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Option<ExternalCa> {
+fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Option<ExternalCa> {
     let map = reader.map(node, "the external CA", &CA_KEYS)?;
-    let name = reader.need(&map, "name", "partner-ca").and_then(|node| names::ca_name(reader, node));
+    let name = reader.require(&map, "name", "partner-ca").and_then(|node| names::read_ca_name(reader, node));
     let is_federated = map.get("federated").and_then(|node| reader.flag(node, "federated")).unwrap_or(false);
     if is_federated && map.get("pem_file").or(map.get("pem")).is_none() {
-        return Some(ExternalCa { name: name?, certificates: Vec::new(), at: map.at });
+        return Some(ExternalCa { name: name?, certificates: Vec::new(), position: map.position });
     }
-    let (at, pem) = match (map.get("pem_file"), map.get("pem")) {
+    let (position, pem) = match (map.get("pem_file"), map.get("pem")) {
         _ if is_federated => {
             let remedy =
                 "remove the certificates: those of a federated trust domain come from the node's identity source";
-            reader.fail(map.at, "an external CA has certificates or is federated", remedy);
+            reader.fail(map.position, "an external CA has certificates or is federated", remedy);
             return None;
         }
         (Some(node), None) => {
             let file = reader.text(node, "pem_file", 4096)?;
             match load(file) {
-                Ok(pem) => (node.at, pem),
+                Ok(pem) => (node.position, pem),
                 Err(error) => {
-                    reader.fail(node.at, format!("{file}: {error}"), "name a readable PEM file, relative to the rules");
+                    reader.fail(node.position, format!("{file}: {error}"), "name a readable PEM file, relative to the rules");
                     return None;
                 }
             }
         }
-        (None, Some(node)) => (node.at, reader.text(node, "pem", 256 * 1024)?.as_bytes().to_vec()),
+        (None, Some(node)) => (node.position, reader.text(node, "pem", 256 * 1024)?.as_bytes().to_vec()),
         _ => {
             let remedy =
                 "add `pem_file: partner.pem`, or `federated: true` for a trust domain that nodes federate with";
-            reader.fail(map.at, "an external CA needs pem_file or pem", remedy);
+            reader.fail(map.position, "an external CA needs pem_file or pem", remedy);
             return None;
         }
     };
-    match names::certificates(&pem) {
-        Ok(certificates) => Some(ExternalCa { name: name?, certificates, at: map.at }),
-        Err(why) => {
-            reader.fail(at, why, "give the CA's own certificate in PEM");
+    match names::parse_certificates(&pem) {
+        Ok(certificates) => Some(ExternalCa { name: name?, certificates, position: map.position }),
+        Err(message) => {
+            reader.fail(position, message, "give the CA's own certificate in PEM");
             None
         }
     }

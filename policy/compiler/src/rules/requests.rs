@@ -1,6 +1,6 @@
 //! Reads what a rule says about requests: `http`, `grpc` and `tls`.
 
-use nova_engine::condition::{Block, MAX_PATHS, RuleEntry, Words, words};
+use nova_engine::condition::{Block, MAX_PATHS, RuleEntry, StringSet, parse_string_set};
 use nova_engine::data::UpstreamTls;
 use nova_engine::path::pattern::PathPattern;
 use nova_model::yaml::{Map, Node, Reader};
@@ -10,7 +10,7 @@ use super::Destination;
 /// Keys of `grpc`, which is `http` with other words.
 pub(super) const GRPC_KEYS: [&str; 2] = ["services", "methods"];
 /// Most services, and most methods of them.
-const MAX_WORDS: usize = 256;
+const MAX_NAMES: usize = 256;
 
 /// Which requests are allowed, and whether they are gRPC calls. `None` when a block cannot be read: a rule must never lose it and
 /// become wider.
@@ -23,9 +23,9 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
             let map = Block::Http.map(reader, node, &[])?;
             Block::Http.read(reader, &map, rule)?;
         }
-        (None, Some(node)) => self::grpc(reader, node, rule)?,
+        (None, Some(node)) => self::read_grpc(reader, node, rule)?,
         (Some(_), Some(_)) => {
-            reader.fail(map.at, "both http and grpc", "keep one: grpc is http with other words");
+            reader.fail(map.position, "both http and grpc", "keep one: grpc is http with other words");
             return None;
         }
     }
@@ -33,20 +33,20 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
 }
 
 /// gRPC calls are POST requests to `/service/method`.
-fn grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<()> {
+fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<()> {
     let map = reader.map(node, "grpc", &GRPC_KEYS)?;
-    let services = reader.need(&map, "services", "[orders.v1.Orders]")?;
+    let services = reader.require(&map, "services", "[orders.v1.Orders]")?;
     let remedy = "write full names like orders.v1.Orders";
-    let services = words(reader, services, ("services", MAX_WORDS), remedy, grpc_service)?;
+    let services = parse_string_set(reader, services, ("services", MAX_NAMES), remedy, validate_grpc_service)?;
     let methods = match map.get("methods") {
         Some(list) => {
             let remedy = "write names like GetOrder, or leave methods out";
-            words(reader, list, ("methods", MAX_WORDS), remedy, grpc_method)?
+            parse_string_set(reader, list, ("methods", MAX_NAMES), remedy, validate_grpc_method)?
         }
-        None => Words::new(),
+        None => StringSet::new(),
     };
     if services.len() * methods.len().max(1) > MAX_PATHS {
-        reader.fail(map.at, format!("more than {MAX_PATHS} services and methods together"), "write several rules");
+        reader.fail(map.position, format!("more than {MAX_PATHS} services and methods together"), "write several rules");
         return None;
     }
     rule.methods.insert("POST".to_owned(), true);
@@ -62,53 +62,53 @@ fn grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<()
 }
 
 /// How TLS is handled, and whether the app's own is terminated.
-pub(super) fn tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
+pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> (UpstreamTls, bool) {
     let default = if http { UpstreamTls::Originate } else { UpstreamTls::Passthrough };
     let Some(node) = map.get("tls") else { return (default, false) };
-    let words = [
+    let choices = [
         ("originate", (UpstreamTls::Originate, false)),
         ("passthrough", (UpstreamTls::Passthrough, false)),
         ("none", (UpstreamTls::None, false)),
         ("intercept", (UpstreamTls::Originate, true)),
     ];
-    let Some((tls, intercept)) = reader.choice(node, "tls", &words) else { return (default, false) };
+    let Some((tls, intercept)) = reader.choice(node, "tls", &choices) else { return (default, false) };
     let external = matches!(to, Destination::External { .. });
     let workload = matches!(to, Destination::Workload { .. } | Destination::Labels { .. });
     if intercept && !(external || workload) {
-        reader.fail(node.at, "tls: intercept needs a host or a workload as destination", "remove it");
+        reader.fail(node.position, "tls: intercept needs a host or a workload as destination", "remove it");
     } else if intercept && !http {
         let remedy = "add http with methods and paths, or use tls: passthrough";
-        reader.fail(node.at, "tls: intercept is for reading requests and needs an http block", remedy);
+        reader.fail(node.position, "tls: intercept is for reading requests and needs an http block", remedy);
     } else if !intercept && !external {
-        reader.fail(node.at, "tls only belongs to rules to an external host", "remove it");
+        reader.fail(node.position, "tls only belongs to rules to an external host", "remove it");
     } else if http && tls == UpstreamTls::Passthrough {
         reader.fail(
-            node.at,
+            node.position,
             "requests inside the app's own TLS cannot be read, so the http block can never match",
             "use tls: originate and call http://, use tls: intercept, or drop the http block",
         );
     } else if !http && tls == UpstreamTls::None {
-        reader.fail(node.at, "tls: none is for plaintext HTTP and needs an http block", "use tls: passthrough");
+        reader.fail(node.position, "tls: none is for plaintext HTTP and needs an http block", "use tls: passthrough");
     }
     (tls, intercept)
 }
 
 /// Reads `sni`, and returns whether a ClientHello may omit the server name.
-pub(super) fn sni_optional(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> bool {
+pub(super) fn read_sni_optional(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination, http: bool) -> bool {
     let Some(node) = map.get("sni") else { return false };
     if http || !matches!(to, Destination::External { .. }) {
         let message = "sni applies only to a rule to an external host without an http block";
-        reader.fail(node.at, message, "remove it: no other rule requires a server name");
+        reader.fail(node.position, message, "remove it: no other rule requires a server name");
     }
     reader.choice(node, "sni", &[("required", false), ("optional", true)]).unwrap_or(false)
 }
 
-fn grpc_service(text: &str) -> Result<(), &'static str> {
-    let good = text.len() <= 255 && text.split('.').all(is_identifier);
-    if good { Ok(()) } else { Err("not a full service name") }
+fn validate_grpc_service(text: &str) -> Result<(), &'static str> {
+    let is_valid = text.len() <= 255 && text.split('.').all(is_identifier);
+    if is_valid { Ok(()) } else { Err("not a full service name") }
 }
 
-fn grpc_method(text: &str) -> Result<(), &'static str> {
+fn validate_grpc_method(text: &str) -> Result<(), &'static str> {
     if text.len() <= 255 && is_identifier(text) { Ok(()) } else { Err("not a method name") }
 }
 
@@ -123,9 +123,9 @@ mod tests {
     use crate::rules::parse_all;
 
     #[test]
-    fn a_list_that_cannot_be_read_is_one_mistake() {
+    fn reports_invalid_list_once() {
         let methods = format!("[{}]", vec!["GET"; 100].join(", "));
-        for (block, want) in [
+        for (block, expected) in [
             (format!("http: {{methods: {methods}}}"), "methods has 100 items"),
             ("http: {methods: GET}".to_owned(), "methods is a value, not a list"),
             ("http: {methods: []}".to_owned(), "methods is empty"),
@@ -137,8 +137,8 @@ mod tests {
                 "rules:\n- {{id: r, tenant: t, from: {{workload: x}}, to: {{workload: a, port: w}}, {block}}}\n"
             );
             let (_, report) = parse_all("rules.yaml", &rule, false, &|_| Ok(Vec::new()));
-            let said: Vec<_> = report.problems.iter().map(|problem| problem.message.as_str()).collect();
-            assert!(matches!(said.as_slice(), [only] if only.contains(want)), "{block}: {said:?}");
+            let messages: Vec<_> = report.problems.iter().map(|diagnostic| diagnostic.message.as_str()).collect();
+            assert!(matches!(messages.as_slice(), [only] if only.contains(expected)), "{block}: {messages:?}");
         }
     }
 }

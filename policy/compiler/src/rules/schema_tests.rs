@@ -12,14 +12,14 @@ use nova_model::yaml::{Node, Value};
 use serde_json::Value as Json;
 
 use super::schema::schema as written;
-use super::{Caller, credentials, destination, parse, requests};
+use super::{CallerKind, credentials, destination, parse, requests};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
-const TOP: &str = "external_cas: [{name: p, pem_file: p}]
+const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
 credentials: [{name: k, form: bearer, hosts: [a.example.com], owner: o}]
 rules:
 ";
-const GOOD: [&str; 17] = [
+const VALID_RULES: [&str; 17] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: [/a]}, audit: true",
     "from: {labels: {app: a}}, to: {labels: {app: a}, port: https}",
     "from: {workload: x, cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}",
@@ -39,7 +39,7 @@ const GOOD: [&str; 17] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_percent: true, empty_segments: true}",
 ];
 /// Wrong in form: both refuse.
-const BAD: [&str; 31] = [
+const MALFORMED_RULES: [&str; 31] = [
     "from: {workload: x}",
     "from: {}, to: {workload: service-a, port: https}",
     "from: {workload: x, labels: {a: b}}, to: {workload: service-a, port: https}",
@@ -78,128 +78,128 @@ fn schema() -> Json {
 }
 
 #[test]
-fn the_document_is_what_the_program_prints() {
+fn published_schema_is_current() {
     let document: Json = serde_json::from_str(include_str!("../../../../docs/rules.schema.json")).expect("JSON");
     assert!(document == schema(), "renew it: cargo run -p nova-policy -- schema > docs/rules.schema.json");
 }
 
-fn fits(schema: &Json, text: &str) -> bool {
+fn conforms(schema: &Json, text: &str) -> bool {
     let root = yaml::parse("f.yaml", text, &mut Report::default()).expect("YAML");
-    valid(schema, schema, &root)
+    is_valid(schema, schema, &root)
 }
 
 #[test]
-fn the_schema_and_the_parser_agree_on_good_and_bad_files() {
+fn agrees_with_parser() {
     let schema = schema();
-    let file = |rule: &str| format!("{TOP}- {{id: r, tenant: t, {rule}}}\n");
-    for rule in GOOD {
-        assert!(fits(&schema, &file(rule)), "{rule}");
+    let file = |rule: &str| format!("{PREAMBLE}- {{id: r, tenant: t, {rule}}}\n");
+    for rule in VALID_RULES {
+        assert!(conforms(&schema, &file(rule)), "{rule}");
         data(&file(rule), CASE_WORKLOADS, "node-1").unwrap_or_else(|report| panic!("{rule}: {report}"));
     }
-    for rule in BAD {
-        assert!(!fits(&schema, &file(rule)), "{rule}");
+    for rule in MALFORMED_RULES {
+        assert!(!conforms(&schema, &file(rule)), "{rule}");
         assert!(data(&file(rule), CASE_WORKLOADS, "node-1").is_err(), "{rule}");
     }
-    assert!(fits(&schema, CASE_RULES) && fits(&schema, "[]") && !fits(&schema, "rules: 1"));
+    assert!(conforms(&schema, CASE_RULES) && conforms(&schema, "[]") && !conforms(&schema, "rules: 1"));
 }
 
 #[test]
-fn the_schema_lists_every_key_the_parser_reads() {
+fn lists_every_parser_key() {
     let schema = schema();
-    let keys = |at: &str| -> BTreeSet<String> {
-        schema.pointer(&format!("{at}/properties")).and_then(Json::as_object).expect(at).keys().cloned().collect()
+    let keys = |pointer: &str| -> BTreeSet<String> {
+        schema.pointer(&format!("{pointer}/properties")).and_then(Json::as_object).expect(pointer).keys().cloned().collect()
     };
-    for (at, read) in [
+    for (pointer, parser_keys) in [
         ("/oneOf/1", &parse::FILE_KEYS[..]),
         ("/$defs/external_ca", &parse::CA_KEYS),
         ("/$defs/credential", &credentials::KEYS),
         ("/$defs/to", &destination::KEYS),
         ("/$defs/grpc", &requests::GRPC_KEYS),
     ] {
-        assert_eq!(keys(at), read.iter().map(|key| (*key).to_owned()).collect(), "{at}");
+        assert_eq!(keys(pointer), parser_keys.iter().map(|key| (*key).to_owned()).collect(), "{pointer}");
     }
     // What the parser says that it knows, where conditions are written and within them.
-    for (at, rule) in [
+    for (pointer, rule) in [
         ("/$defs/rule", "nope: 1"),
         ("/$defs/from", "from: {nope: 1}"),
         ("/$defs/http", "http: {nope: 1}"),
         ("/$defs/from/properties/jwt", "from: {jwt: {nope: 1}}"),
         ("/$defs/rule/properties/icmp", "icmp: {nope: 1}"),
     ] {
-        let got = data(&format!("rules:\n- {{id: r, tenant: t, {rule}}}\n"), CASE_WORKLOADS, "node-1").expect_err(rule);
-        let known = got.problems.iter().find(|problem| problem.message.starts_with("unknown key")).expect(rule);
-        let known = known.remedy.trim_start_matches("known keys: ").split(", ").map(str::to_owned);
-        assert_eq!(keys(at), known.collect(), "{at}");
+        let report = data(&format!("rules:\n- {{id: r, tenant: t, {rule}}}\n"), CASE_WORKLOADS, "node-1").expect_err(rule);
+        let unknown_key = report.problems.iter().find(|diagnostic| diagnostic.message.starts_with("unknown key")).expect(rule);
+        let known_keys = unknown_key.remedy.trim_start_matches("known keys: ").split(", ").map(str::to_owned);
+        assert_eq!(keys(pointer), known_keys.collect(), "{pointer}");
     }
     let forms = schema.pointer("/$defs/credential/properties/form/enum").expect("forms");
     assert_eq!(*forms, serde_json::json!(credentials::FORMS));
 }
 
 #[test]
-fn the_documents_print_the_table_of_legal_combinations() {
+fn documents_port_support_table() {
     let page = include_str!("../../../../docs/rules.md");
-    for row in super::LEGAL {
+    for row in super::PORT_SUPPORT {
         let callers: Vec<&str> = row
             .from
             .iter()
             .map(|caller| match caller {
-                Caller::Workload => "workload",
-                Caller::External => "external",
-                Caller::Cidr => "cidr",
-                Caller::Token => "token",
+                CallerKind::Workload => "workload",
+                CallerKind::External => "external",
+                CallerKind::Cidr => "cidr",
+                CallerKind::Token => "token",
             })
             .collect();
-        let word = |value: Json| value.as_str().unwrap_or_default().to_owned();
+        let to_text = |value: Json| value.as_str().unwrap_or_default().to_owned();
         let (mode, protocol) = (serde_json::json!(row.mode), serde_json::json!(row.protocol));
         let blocks = if row.blocks.is_empty() { "none".to_owned() } else { row.blocks.join(", ") };
-        let line = format!("| {} | {} | {} | {blocks} |", word(mode), word(protocol), callers.join(", "));
+        let line = format!("| {} | {} | {} | {blocks} |", to_text(mode), to_text(protocol), callers.join(", "));
         assert!(page.contains(&line), "docs/rules.md lacks {line:?}");
     }
 }
 
-fn valid(root: &Json, schema: &Json, node: &Node) -> bool {
+fn is_valid(root: &Json, schema: &Json, node: &Node) -> bool {
     let schema = schema.as_object().expect("a schema is an object");
-    schema.iter().all(|(word, want)| holds(root, schema, word, want, node))
+    schema.iter().all(|(keyword, expected)| keyword_holds(root, schema, keyword, expected, node))
 }
 
-fn holds(root: &Json, schema: &serde_json::Map<String, Json>, word: &str, want: &Json, node: &Node) -> bool {
-    let all = |check: &dyn Fn(&Json) -> bool| want.as_array().expect(word).iter().filter(|one| check(one)).count();
-    let total = want.as_array().map_or(0, Vec::len);
-    let sub = |schema: &Json| valid(root, schema, node);
-    let limit = usize::try_from(want.as_u64().unwrap_or(0)).unwrap_or(usize::MAX);
-    match word {
+fn keyword_holds(root: &Json, schema: &serde_json::Map<String, Json>, keyword: &str, expected: &Json, node: &Node) -> bool {
+    let count_matching = |check: &dyn Fn(&Json) -> bool| expected.as_array().expect(keyword).iter().filter(|item| check(item)).count();
+    let total = expected.as_array().map_or(0, Vec::len);
+    let matches_subschema = |schema: &Json| is_valid(root, schema, node);
+    let limit = usize::try_from(expected.as_u64().unwrap_or(0)).unwrap_or(usize::MAX);
+    match keyword {
         "$schema" | "$defs" | "title" | "description" | "then" | "else" => true,
-        "$ref" => valid(root, root.pointer(&want.as_str().expect("a text")[1..]).expect("a definition"), node),
-        "type" => is_a(want.as_str().expect("a text"), node),
-        "oneOf" => all(&sub) == 1,
-        "anyOf" => all(&sub) > 0,
-        "allOf" => all(&sub) == total,
-        "not" => !sub(want),
-        "if" => schema.get(if sub(want) { "then" } else { "else" }).is_none_or(sub),
-        "enum" => scalar(node).is_none_or(|text| all(&|one| one.as_str() == Some(text)) == 1),
-        "pattern" => scalar(node).is_none_or(|text| matches(want.as_str().expect("a text"), text)),
+        "$ref" => is_valid(root, root.pointer(&expected.as_str().expect("a text")[1..]).expect("a definition"), node),
+        "type" => has_type(expected.as_str().expect("a text"), node),
+        "oneOf" => count_matching(&matches_subschema) == 1,
+        "anyOf" => count_matching(&matches_subschema) > 0,
+        "allOf" => count_matching(&matches_subschema) == total,
+        "not" => !matches_subschema(expected),
+        "if" => schema.get(if matches_subschema(expected) { "then" } else { "else" }).is_none_or(matches_subschema),
+        "enum" => scalar(node).is_none_or(|text| count_matching(&|item| item.as_str() == Some(text)) == 1),
+        "pattern" => scalar(node).is_none_or(|text| matches(expected.as_str().expect("a text"), text)),
         "minimum" => number(node).is_none_or(|number| number >= limit),
         "maximum" => number(node).is_none_or(|number| number <= limit),
         "minItems" => items(node).is_none_or(|items| items.len() >= limit),
         "maxItems" => items(node).is_none_or(|items| items.len() <= limit),
-        "items" => items(node).is_none_or(|items| items.iter().all(|item| valid(root, want, item))),
+        "items" => items(node).is_none_or(|items| items.iter().all(|item| is_valid(root, expected, item))),
         "minProperties" => members(node).is_none_or(|members| members.len() >= limit),
         "maxProperties" => members(node).is_none_or(|members| members.len() <= limit),
         "required" => members(node).is_none_or(|members| {
-            all(&|name| members.iter().any(|(key, ..)| Some(key.as_str()) == name.as_str())) == total
+            count_matching(&|name| members.iter().any(|(key, ..)| Some(key.as_str()) == name.as_str())) == total
         }),
         "properties" => members(node).is_none_or(|members| {
-            members.iter().all(|(key, _, node)| want.get(key).is_none_or(|schema| valid(root, schema, node)))
+            members.iter().all(|(key, _, node)| expected.get(key).is_none_or(|schema| is_valid(root, schema, node)))
         }),
         "additionalProperties" => members(node).is_none_or(|members| {
-            let known = |key: &str| schema.get("properties").is_some_and(|properties| properties.get(key).is_some());
-            members.iter().filter(|(key, ..)| !known(key)).all(|(_, _, node)| want != false && valid(root, want, node))
+            let is_declared = |key: &str| schema.get("properties").is_some_and(|properties| properties.get(key).is_some());
+            members.iter().filter(|(key, ..)| !is_declared(key)).all(|(_, _, node)| expected != false && is_valid(root, expected, node))
         }),
-        _ => panic!("this test does not know {word:?}"),
+        _ => panic!("this test does not know {keyword:?}"),
     }
 }
 
-fn is_a(kind: &str, node: &Node) -> bool {
+fn has_type(kind: &str, node: &Node) -> bool {
     match (kind, &node.value) {
         ("object", Value::Map(_)) | ("array", Value::List(_)) => true,
         ("string", Value::Scalar { .. }) => !node.is_null(),

@@ -4,7 +4,7 @@ use nova_engine::condition::{Block, RuleEntry};
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::{SpiffeId, WorkloadId};
 
-use super::names::{ca_name, host_pattern};
+use super::names::{read_ca_name, parse_host_pattern};
 use super::{PeerPattern, Source, UriPattern};
 
 /// Keys of `from` beside those of conditions.
@@ -16,51 +16,51 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -
     for key in ["uri", "dns", "cn"] {
         if let Some(node) = map.get(key).filter(|_| map.get("external_ca").is_none()) {
             let message = format!("{key} without external_ca");
-            reader.fail(node.at, message, "add external_ca, or name a workload instead");
+            reader.fail(node.position, message, "add external_ca, or name a workload instead");
         }
     }
     Block::From.read(reader, &map, rule)?;
     match (map.get("workload"), map.get("labels"), map.get("external_ca"), &rule.jwt) {
-        (Some(node), None, None, None) => workload(reader, node).map(Source::Workload),
+        (Some(node), None, None, None) => read_workload_id(reader, node).map(Source::Workload),
         (None, Some(node), None, None) => nova_model::read_labels(reader, node).map(Source::Labels),
-        (None, None, Some(node), None) => external(reader, &map, node),
+        (None, None, Some(node), None) => read_external(reader, &map, node),
         (None, None, None, Some(token)) => Some(Source::Token(token.issuer.clone())),
         // Where the range is all that is asked it is no condition but the caller.
         (None, None, None, None) if rule.src.is_some() => rule.src.take().map(Source::Range),
         _ => {
             let remedy = "write one of workload, labels, external_ca or jwt, or a cidr; a cidr may stand beside each";
-            reader.fail(map.at, "from must have exactly one kind", remedy);
+            reader.fail(map.position, "from must have exactly one kind", remedy);
             None
         }
     }
 }
 
 /// The id of a workload.
-pub(super) fn workload(reader: &mut Reader<'_>, node: &Node) -> Option<WorkloadId> {
-    reader.parsed(node, "workload", "write the id of a workload", |text| WorkloadId::new(text))
+pub(super) fn read_workload_id(reader: &mut Reader<'_>, node: &Node) -> Option<WorkloadId> {
+    reader.parse_with(node, "workload", "write the id of a workload", |text| WorkloadId::new(text))
 }
 
-fn external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Source> {
-    let ca = ca_name(reader, node);
+fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Source> {
+    let ca = read_ca_name(reader, node);
     let name = match (map.get("uri"), map.get("dns"), map.get("cn")) {
         (Some(node), None, None) => {
             let remedy = "write spiffe://<domain>/<path>, or end it in /*";
-            reader.parsed(node, "uri", remedy, uri_pattern).map(PeerPattern::Uri)
+            reader.parse_with(node, "uri", remedy, parse_uri_pattern).map(PeerPattern::Uri)
         }
         (None, Some(node), None) => {
             let remedy = "write a DNS name, or *. and a name with at least two labels";
-            reader.parsed(node, "dns", remedy, host_pattern).map(PeerPattern::Dns)
+            reader.parse_with(node, "dns", remedy, parse_host_pattern).map(PeerPattern::Dns)
         }
         (None, None, Some(node)) => {
-            reader.parsed(node, "cn", "write the whole common name", common_name).map(PeerPattern::CommonName)
+            reader.parse_with(node, "cn", "write the whole common name", parse_common_name).map(PeerPattern::CommonName)
         }
         (None, None, None) => {
             let remedy = "add `uri: spiffe://partner/*`, or dns or cn";
-            reader.fail(map.at, "external_ca needs a name: key \"uri\" is missing", remedy);
+            reader.fail(map.position, "external_ca needs a name: key \"uri\" is missing", remedy);
             None
         }
         _ => {
-            reader.fail(map.at, "external_ca has more than one of uri, dns and cn", "keep one, or write two rules");
+            reader.fail(map.position, "external_ca has more than one of uri, dns and cn", "keep one, or write two rules");
             None
         }
     };
@@ -68,16 +68,16 @@ fn external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Sourc
 }
 
 /// Common names are free text without an owner, so only a whole one names anybody.
-fn common_name(text: &str) -> Result<String, &'static str> {
+fn parse_common_name(text: &str) -> Result<String, &'static str> {
     if text.contains('*') {
         return Err("common names are compared whole: '*' is not allowed");
     }
     let printable = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
-    let good = (1..=64).contains(&text.len()) && text.bytes().all(printable) && text.trim() == text;
-    if good { Ok(text.to_owned()) } else { Err("1 to 64 printable ASCII characters, no space at either end") }
+    let is_valid = (1..=64).contains(&text.len()) && text.bytes().all(printable) && text.trim() == text;
+    if is_valid { Ok(text.to_owned()) } else { Err("1 to 64 printable ASCII characters, no space at either end") }
 }
 
-fn uri_pattern(text: &str) -> Result<UriPattern, String> {
+fn parse_uri_pattern(text: &str) -> Result<UriPattern, String> {
     let Some(prefix) = text.strip_suffix('*') else {
         return SpiffeId::new(text).map(UriPattern::Exact).map_err(|error| error.to_string());
     };

@@ -57,7 +57,7 @@ fn rs256() -> KeyPair {
 }
 
 #[test]
-fn what_we_sign_verifies_with_every_algorithm_and_with_no_other_key() {
+fn verifies_only_with_matching_key() {
     let pairs = [KeyPair::es256().expect("key"), KeyPair::eddsa().expect("key"), rs256()];
     for pair in &pairs {
         let signer = signer(pair);
@@ -80,11 +80,11 @@ fn what_we_sign_verifies_with_every_algorithm_and_with_no_other_key() {
 }
 
 #[test]
-fn expired_older_and_foreign_bundles_are_refused() {
+fn rejects_expired_older_or_misscoped() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).expect("signs");
     let base = options(&signer.keys);
-    for (options, want) in [
+    for (options, expected) in [
         (VerifyOptions { now: NOW + 99, ..base.clone() }, "accepted"),
         (VerifyOptions { now: NOW + 100, ..base.clone() }, "expired"),
         (VerifyOptions { now: NOW + 100, stale_grace: 10, ..base.clone() }, "accepted"),
@@ -97,7 +97,7 @@ fn expired_older_and_foreign_bundles_are_refused() {
         (VerifyOptions { key_id: Some("k2"), ..base.clone() }, "unknown_key"),
         (VerifyOptions { key_id: None, ..base.clone() }, "accepted"),
     ] {
-        assert_eq!(reason(&bundle, &options), want, "{options:?}");
+        assert_eq!(reason(&bundle, &options), expected, "{options:?}");
     }
     let token_first = Claims { expires: Some(NOW + 5), ..claims() };
     let bundle = build(&files(MANIFEST), &signer.key, &token_first).expect("signs");
@@ -108,10 +108,10 @@ fn expired_older_and_foreign_bundles_are_refused() {
 }
 
 #[test]
-fn signed_files_that_another_reader_would_read_differently_are_refused() {
+fn rejects_ambiguous_files() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
     let base = options(&signer.keys);
-    for (name, content, want) in [
+    for (name, content, expected) in [
         ("patch.json", "{\"data\":[]}", "delta_bundle"),
         ("nova/patch.json", "{\"data\":[]}", "delta_bundle"),
         ("nova/.signatures.json", "{}", "bad_signatures_file"),
@@ -126,98 +126,98 @@ fn signed_files_that_another_reader_would_read_differently_are_refused() {
         ("notes.txt", "hello", "accepted"),
         ("policy.wasm", "\0asm", "accepted"),
     ] {
-        let mut all = files(MANIFEST);
-        all.insert(name.to_owned(), content.as_bytes().to_vec());
-        let bundle = build(&all, &signer.key, &claims()).expect(name);
-        assert_eq!(reason(&bundle, &base), want, "{name}");
+        let mut entries = files(MANIFEST);
+        entries.insert(name.to_owned(), content.as_bytes().to_vec());
+        let bundle = build(&entries, &signer.key, &claims()).expect(name);
+        assert_eq!(reason(&bundle, &base), expected, "{name}");
     }
     for content in ["{\"nova\":{},\"nova\":{}}", "{\"nova\":{}} {}", "nova: {}"] {
-        let mut all = files(MANIFEST);
-        all.insert("data.json".to_owned(), content.as_bytes().to_vec());
-        assert!(matches!(build(&all, &signer.key, &claims()), Err(SignError::Json(..))), "{content}");
+        let mut entries = files(MANIFEST);
+        entries.insert("data.json".to_owned(), content.as_bytes().to_vec());
+        assert!(matches!(build(&entries, &signer.key, &claims()), Err(SignError::Json(..))), "{content}");
     }
 }
 
 #[test]
-fn no_single_changed_byte_gets_through() {
+fn detects_bit_flips_and_truncation() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).expect("signs");
     let base = options(&signer.keys);
-    let whole = verify(&bundle, &base).expect("verifies");
+    let original = verify(&bundle, &base).expect("verifies");
     for index in 0..bundle.len() {
         let mut changed = bundle.clone();
         changed[index] ^= 1;
         // Header fields of gzip carry no content; whatever still verifies must mean exactly the same.
-        if let Ok(same) = verify(&changed, &base) {
-            assert_eq!((same.data_json(), same.manifest()), (whole.data_json(), whole.manifest()), "byte {index}");
-            assert_eq!(same.modules, whole.modules, "byte {index}");
+        if let Ok(reverified) = verify(&changed, &base) {
+            assert_eq!((reverified.data_json(), reverified.manifest()), (original.data_json(), original.manifest()), "byte {index}");
+            assert_eq!(reverified.modules, original.modules, "byte {index}");
         }
         assert!(verify(&bundle[..index], &base).is_err(), "cut at {index}");
     }
 }
 
 #[test]
-fn a_bundle_that_no_node_would_accept_is_not_written() {
+fn build_rejects_oversized_bundle() {
     let signer = signer(&KeyPair::eddsa().expect("key"));
-    let mut all = files(MANIFEST);
-    all.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED - 64 * 1024]);
-    let bundle = build(&all, &signer.key, &claims()).expect("signs");
+    let mut entries = files(MANIFEST);
+    entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED - 64 * 1024]);
+    let bundle = build(&entries, &signer.key, &claims()).expect("signs");
     assert_eq!(reason(&bundle, &options(&signer.keys)), "accepted");
-    all.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED]);
-    assert!(matches!(build(&all, &signer.key, &claims()), Err(SignError::TooLarge(_))));
+    entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED]);
+    assert!(matches!(build(&entries, &signer.key, &claims()), Err(SignError::TooLarge(_))));
     let mut many = files(MANIFEST);
     many.extend((0..MAX_ENTRIES).map(|index| (format!("nova/{index}.txt"), Vec::new())));
     assert!(matches!(build(&many, &signer.key, &claims()), Err(SignError::TooLarge(_))));
 }
 
 /// A signed bundle of hostile content, as a node would read it.
-fn hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy, &'static str> {
+fn load_hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy, &'static str> {
     let signer = signer(&KeyPair::eddsa().expect("key"));
-    let mut all = files(r#"{"revision":"r","roots":["nova","x"],"metadata":{"serial":7,"expires":1800000100}}"#);
+    let mut entries = files(r#"{"revision":"r","roots":["nova","x"],"metadata":{"serial":7,"expires":1800000100}}"#);
     let data = nova_engine::data::NodeData { schema: nova_engine::data::SCHEMA, ..Default::default() };
-    all.insert("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes());
-    all.insert("nova/authz.rego".to_owned(), nova_engine::REGO.as_bytes().to_vec());
-    all.insert(name.to_owned(), content.as_bytes().to_vec());
-    let bundle = build(&all, &signer.key, &claims()).map_err(|_| "unsigned")?;
+    entries.insert("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes());
+    entries.insert("nova/authz.rego".to_owned(), nova_engine::REGO.as_bytes().to_vec());
+    entries.insert(name.to_owned(), content.as_bytes().to_vec());
+    let bundle = build(&entries, &signer.key, &claims()).map_err(|_| "unsigned")?;
     let verified = verify(&bundle, &options(&signer.keys)).map_err(|error| error.reason())?;
     nova_engine::engine::Policy::load(verified).map_err(|error| error.reason())
 }
 
 #[test]
-fn a_signed_bundle_takes_neither_the_stack_nor_the_time_of_a_node() {
-    let many = |text: &str, count: usize| text.repeat(count);
+fn bounds_stack_and_time_when_loading() {
+    let repeat = |text: &str, count: usize| text.repeat(count);
     let rego = |text: String| ("nova/a.rego", format!("package nova.a\n\nimport rego.v1\n\n{text}\n"));
     // What it refuses would overflow the stack, or take for ever.
     for (name, content) in [
-        rego(format!("x := {}1{}", many("[", 30), many("]", 30))),
-        rego(format!("x := {}1{}", many("{[", 12), many("]}", 12))),
-        rego(format!("x := {}1", many("-", 1_000))),
-        rego(format!("x := 1{}", many("+\n1", 15_000))),
-        rego(format!("x := {{1}}{}", many("|\n{1}", 15_000))),
-        rego(format!("x := a{}", many("[\n0]", 15_000))),
-        rego(format!("x if {{ 1{} }}", many("==\n1", 15_000))),
-        ("x/data.json", format!("{{\"a\":{}{}}}", many("[", 70), many("]", 70))),
+        rego(format!("x := {}1{}", repeat("[", 30), repeat("]", 30))),
+        rego(format!("x := {}1{}", repeat("{[", 12), repeat("]}", 12))),
+        rego(format!("x := {}1", repeat("-", 1_000))),
+        rego(format!("x := 1{}", repeat("+\n1", 15_000))),
+        rego(format!("x := {{1}}{}", repeat("|\n{1}", 15_000))),
+        rego(format!("x := a{}", repeat("[\n0]", 15_000))),
+        rego(format!("x if {{ 1{} }}", repeat("==\n1", 15_000))),
+        ("x/data.json", format!("{{\"a\":{}{}}}", repeat("[", 70), repeat("]", 70))),
     ] {
-        let refused = hostile(name, &content).map(|_| ());
-        assert!(matches!(refused, Err("bad_module" | "unsigned")), "{refused:?} {}", &content[..60]);
+        let result = load_hostile(name, &content).map(|_| ());
+        assert!(matches!(result, Err("bad_module" | "unsigned")), "{result:?} {}", &content[..60]);
     }
     // What it takes, the engine must get through, as do numbers of any size.
     for (name, content) in [
-        rego(format!("x := {}1{}", many("[", 15), many("]", 15))),
-        rego(format!("x := 1{}", many(" + 1", 60))),
-        rego(format!("x := -{}1", many(" -", 7))),
-        rego(format!("x := {{1}}{}", many(" | {1}", 30))),
-        rego(format!("x := a{}", many("\n[0]", 15_000))),
-        rego(many("x := 1 if { true } else := 2 if { false }\n", 500)),
-        ("x/data.json", format!("{{\"a\":1{}}}", many("0", 100_000))),
+        rego(format!("x := {}1{}", repeat("[", 15), repeat("]", 15))),
+        rego(format!("x := 1{}", repeat(" + 1", 60))),
+        rego(format!("x := -{}1", repeat(" -", 7))),
+        rego(format!("x := {{1}}{}", repeat(" | {1}", 30))),
+        rego(format!("x := a{}", repeat("\n[0]", 15_000))),
+        rego(repeat("x := 1 if { true } else := 2 if { false }\n", 500)),
+        ("x/data.json", format!("{{\"a\":1{}}}", repeat("0", 100_000))),
         ("x/data.json", "{\"a\":1e999999999}".to_owned()),
         ("x/data.json", "{\"a\":1e-999999999}".to_owned()),
-        ("x/data.json", format!("{{\"a\":{}{}}}", many("[", 60), many("]", 60))),
+        ("x/data.json", format!("{{\"a\":{}{}}}", repeat("[", 60), repeat("]", 60))),
     ] {
         let started = std::time::Instant::now();
         // Whether a number or a name is good is the engine's affair.
-        drop(hostile(name, &content));
+        drop(load_hostile(name, &content));
         assert!(started.elapsed() < std::time::Duration::from_secs(60), "{name} {}", &content[..content.len().min(60)]);
     }
-    assert!(hostile("x/data.json", "{\"a\":1}").is_ok(), "the fixture itself is good");
+    assert!(load_hostile("x/data.json", "{\"a\":1}").is_ok(), "the fixture itself is good");
 }

@@ -1,6 +1,6 @@
 //! What the part of one workload has.
 
-use crate::testing::{CASE_WORKLOADS, data, policy_of};
+use crate::testing::{CASE_WORKLOADS, data, load_policy};
 
 const RULES: &str = "credentials:
 - {name: of-x, form: bearer, hosts: [a.example.com], owner: security}
@@ -12,14 +12,14 @@ rules:
 ";
 
 #[test]
-fn the_part_of_a_workload_has_its_own_rules_and_credentials_and_nobody_elses() {
-    let whole = data(RULES, CASE_WORKLOADS, "node-1").expect("good rules");
-    let part = whole.clone().only("service-a");
-    assert_eq!(part.workloads.keys().collect::<Vec<_>>(), ["service-a"]);
-    assert_eq!(part.egress.keys().collect::<Vec<_>>(), ["service-a"]);
-    assert_eq!(part.ingress.get("service-a"), whole.ingress.get("service-a"));
-    assert!(part.ingress.keys().chain(part.targets.keys()).all(|workload| workload == "service-a"));
-    assert_eq!(part.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
+fn restricts_data_to_one_workload() {
+    let full = data(RULES, CASE_WORKLOADS, "node-1").expect("good rules");
+    let restricted = full.clone().restrict_to("service-a");
+    assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["service-a"]);
+    assert_eq!(restricted.egress.keys().collect::<Vec<_>>(), ["service-a"]);
+    assert_eq!(restricted.ingress.get("service-a"), full.ingress.get("service-a"));
+    assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "service-a"));
+    assert_eq!(restricted.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
     // A node takes it: its own samples are decided as they say.
-    policy_of(&part);
+    load_policy(&restricted);
 }

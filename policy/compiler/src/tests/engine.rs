@@ -26,7 +26,7 @@ fn case_policy() -> Policy {
 /// The same policy with other Rego.
 fn with_rego(policy: &Policy, text: &str) -> Policy {
     let data = serde_json::json!({ "nova": policy.data() }).to_string();
-    let engine = Rego::new(&[("a.rego".to_owned(), text.to_owned())], &data).expect(text);
+    let engine = RegoEngine::new(&[("a.rego".to_owned(), text.to_owned())], &data).expect(text);
     policy.with_engine(engine)
 }
 
@@ -42,34 +42,34 @@ fn decide(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
 }
 
-fn ask(policy: &Policy, input: &str) -> Decision {
+fn decide_json(policy: &Policy, input: &str) -> Decision {
     decide(policy, &serde_json::from_str(input).expect(input))
 }
 
 #[test]
-fn the_published_cases_get_their_verdicts() {
+fn matches_published_cases() {
     let policy = case_policy();
     let cases: Vec<Case> = serde_json::from_str(include_str!("../../tests/data/decision-cases.json")).expect("cases");
     assert_eq!(cases.len(), 26);
     let mut evaluator = Evaluator::new();
     for case in cases {
-        let answer = evaluator.answer(&policy, &case.input).expect("an answer");
-        let allowed = answer["allow"] == true;
-        let rule = answer["rule_id"].as_str().expect("always an object").to_owned();
+        let result = evaluator.evaluate_raw(&policy, &case.input).expect("an answer");
+        let allowed = result["allow"] == true;
+        let rule = result["rule_id"].as_str().expect("always an object").to_owned();
         assert_eq!(allowed.then_some(rule), case.want_rule, "{}", case.name);
     }
 }
 
 #[test]
-fn policies_are_shared_between_threads() {
-    fn shared<T: Send + Sync + Clone>(_: &T) {}
-    fn movable<T: Send>(_: &T) {}
-    shared(&case_policy());
-    movable(&Evaluator::new());
+fn policy_is_send_and_sync() {
+    fn assert_shareable<T: Send + Sync + Clone>(_: &T) {}
+    fn assert_send<T: Send>(_: &T) {}
+    assert_shareable(&case_policy());
+    assert_send(&Evaluator::new());
 }
 
 #[test]
-fn the_three_phases_ask_three_questions() {
+fn decides_each_phase_separately() {
     let policy = case_policy();
     let shop = Input::egress_connect("x", &host("service-a.t.nova"), 443);
     let orders = path("/v1/orders/42");
@@ -93,26 +93,26 @@ fn the_three_phases_ask_three_questions() {
 }
 
 #[test]
-fn an_external_ca_cannot_speak_for_our_workloads_nor_for_another_ca() {
+fn binds_identities_to_their_ca() {
     let policy = case_policy();
     let id = |text: &str| SpiffeId::new(text).expect(text);
-    let ours = id("spiffe://n/t/t/w/x");
-    let theirs = id("spiffe://partner/foo");
-    let ask = |peer: &Peer| {
+    let local_id = id("spiffe://n/t/t/w/x");
+    let partner_id = id("spiffe://partner/foo");
+    let is_allowed = |peer: &Peer| {
         decide(&policy, &Input::ingress_connect("service-a", "https", peer, [10, 64, 3, 20].into())).allow
     };
-    assert!(ask(&Peer::Own(ours.clone())));
-    assert!(ask(&Peer::External { ca: "partner-ca".into(), id: theirs.clone() }));
-    assert!(!ask(&Peer::External { ca: "partner-ca".into(), id: ours.clone() }));
-    assert!(!ask(&Peer::External { ca: "other-ca".into(), id: theirs.clone() }));
-    assert!(!ask(&Peer::External { ca: "other-ca".into(), id: ours }));
-    assert!(!ask(&Peer::Own(theirs)));
-    assert!(!ask(&Peer::Anonymous));
-    assert!(!ask(&Peer::Own(id("spiffe://partnerx/foo"))));
+    assert!(is_allowed(&Peer::Local(local_id.clone())));
+    assert!(is_allowed(&Peer::External { ca: "partner-ca".into(), id: partner_id.clone() }));
+    assert!(!is_allowed(&Peer::External { ca: "partner-ca".into(), id: local_id.clone() }));
+    assert!(!is_allowed(&Peer::External { ca: "other-ca".into(), id: partner_id.clone() }));
+    assert!(!is_allowed(&Peer::External { ca: "other-ca".into(), id: local_id }));
+    assert!(!is_allowed(&Peer::Local(partner_id)));
+    assert!(!is_allowed(&Peer::Anonymous));
+    assert!(!is_allowed(&Peer::Local(id("spiffe://partnerx/foo"))));
 }
 
 #[test]
-fn audit_mode_never_opens_more_than_a_pair_that_is_all_audit() {
+fn limits_audit_mode_to_all_audit_pairs() {
     let rules = "
 credentials: [{name: key, form: bearer, hosts: [api.example.com], owner: security}]
 rules:
@@ -123,8 +123,8 @@ rules:
 ";
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let new = host("new.t.nova");
-    let miss = decide(&policy, &Input::egress_request("service-a", &new, 443, "POST", &path("/z")));
-    assert_eq!((miss.allow, miss.would_deny, &*miss.rule_id), (true, true, "a-audit"));
+    let unmatched = decide(&policy, &Input::egress_request("service-a", &new, 443, "POST", &path("/z")));
+    assert_eq!((unmatched.allow, unmatched.would_deny, &*unmatched.rule_id), (true, true, "a-audit"));
     let enforced = decide(&policy, &Input::egress_request("x", &new, 443, "POST", &path("/z")));
     assert_eq!((enforced.allow, enforced.reason), (false, DecisionReason::L7Mismatch));
     let opaque = decide(&policy, &Input::egress_opaque("service-a", &new, 443));
@@ -134,7 +134,7 @@ rules:
 }
 
 #[test]
-fn overlapping_lists_decide_instead_of_failing() {
+fn resolves_overlapping_rules_by_rank() {
     let rules = "
 external_cas: [{name: p, pem_file: p.pem}]
 rules:
@@ -164,20 +164,20 @@ rules:
 }
 
 #[test]
-fn a_cidr_matches_address_literals_only() {
+fn matches_cidr_on_ip_literals_only() {
     let policy = case_policy();
-    let ask = |name: &str, port| decide(&policy, &Input::egress_opaque("x", &host(name), port)).allow;
-    assert!(ask("10.20.1.1", 5432));
-    assert!(ask("::ffff:10.20.1.1", 5432));
+    let is_allowed = |name: &str, port| decide(&policy, &Input::egress_opaque("x", &host(name), port)).allow;
+    assert!(is_allowed("10.20.1.1", 5432));
+    assert!(is_allowed("::ffff:10.20.1.1", 5432));
     for (name, port) in
         [("10.21.1.1", 5432), ("10.20.1.1", 5433), ("db.internal", 5432), ("fd00::1", 5432), ("10.20.1.1.nip.io", 5432)]
     {
-        assert!(!ask(name, port), "{name}:{port}");
+        assert!(!is_allowed(name, port), "{name}:{port}");
     }
 }
 
 #[test]
-fn a_grant_names_the_credential_that_its_rule_injects() {
+fn returns_credential_of_granting_rule() {
     let policy = case_policy();
     let input = Input::egress_request("service-a", &host("api.stripe.com"), 443, "POST", &path("/v1/charges"));
     let got = decide(&policy, &input);
@@ -186,20 +186,20 @@ fn a_grant_names_the_credential_that_its_rule_injects() {
 }
 
 #[test]
-fn star_segments_never_cover_parameters() {
+fn wildcard_excludes_path_parameters() {
     let policy = case_policy();
-    let ask = |text: &str| {
+    let reason_for = |text: &str| {
         let input = Input::egress_request("service-a", &host("new.t.nova"), 443, "GET", &path(text));
         Evaluator::new().decide(&policy, &input).reason
     };
-    assert_eq!(ask("/v1/9/detail"), DecisionReason::Rule);
-    for miss in ["/v1/9;a/detail", "/v1/9%3Ba/detail", "/v1/9/8/detail", "/v1/9/detail/", "/v1/detail"] {
-        assert_eq!(ask(miss), DecisionReason::WouldDeny, "{miss}");
+    assert_eq!(reason_for("/v1/9/detail"), DecisionReason::Rule);
+    for unmatched in ["/v1/9;a/detail", "/v1/9%3Ba/detail", "/v1/9/8/detail", "/v1/9/detail/", "/v1/detail"] {
+        assert_eq!(reason_for(unmatched), DecisionReason::WouldDeny, "{unmatched}");
     }
 }
 
 #[test]
-fn a_granted_egress_rule_says_where_it_leads() {
+fn looks_up_egress_target() {
     let policy = case_policy();
     let target = policy.egress_target("x", "x-to-a", &host("service-a"), 443).expect("a target");
     let EgressTarget::Workload { spiffe_id, port_name, host: name, .. } = target else { panic!("{target:?}") };
@@ -210,66 +210,66 @@ fn a_granted_egress_rule_says_where_it_leads() {
     assert!(policy.egress_target("x", "x-to-a", &host("service-a"), 444).is_none());
     assert!(policy.egress_target("x", "a-to-db", &host("db"), 5432).is_none());
     assert_eq!(policy.egress_targets("service-a", &host("q.example.com"), 443).count(), 1);
-    assert!(policy.knows_workload("x") && !policy.knows_workload("db"));
+    assert!(policy.has_workload("x") && !policy.has_workload("db"));
     assert_eq!(policy.external_cas()["partner-ca"].len(), 1);
 }
 
 #[test]
-fn the_self_test_passes_on_what_the_compiler_wrote_and_fails_on_other_rego() {
+fn self_test_detects_modified_rego() {
     let policy = case_policy();
     assert!(policy.self_test().expect("self-test") > 40);
-    let open = "package nova.authz\nimport rego.v1\ndecision := {\"allow\": true, \"audit\": false, \"rule_id\": \"\", \"credential\": \"\", \"reason\": \"connect\"}\n";
-    let policy = with_rego(&policy, open);
+    let allow_all = "package nova.authz\nimport rego.v1\ndecision := {\"allow\": true, \"audit\": false, \"rule_id\": \"\", \"credential\": \"\", \"reason\": \"connect\"}\n";
+    let policy = with_rego(&policy, allow_all);
     assert_eq!(policy.self_test().map_err(|error| error.reason()), Err("self_test_failed"));
 }
 
 #[test]
-fn the_largest_rule_that_may_be_written_is_decided() {
+fn decides_largest_rule_within_budget() {
     let policy = policy(&largest_rule(), CASE_WORKLOADS, "node-1");
-    let ask =
+    let reason_for =
         |text: &str| decide(&policy, &Input::egress_request("x", &host("a.test"), 443, "GET", &path(text))).reason;
-    assert_eq!(ask("/repos/o/r/op1023/7"), DecisionReason::Rule);
-    assert_eq!(ask("/repos/o/r/op1024/7"), DecisionReason::L7Mismatch);
+    assert_eq!(reason_for("/repos/o/r/op1023/7"), DecisionReason::Rule);
+    assert_eq!(reason_for("/repos/o/r/op1024/7"), DecisionReason::L7Mismatch);
     assert!(policy.self_test().is_ok());
 }
 
 #[test]
-fn rego_that_knows_no_escaped_slash_lets_none_through_that_no_rule_accepts() {
+fn denies_escaped_slash_despite_old_rego() {
     let rules = "
 - {id: closed, tenant: t, from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/**']}}
 - {id: other, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {paths: ['/**']}}
 - {id: open, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {encoded_slash: true}}
 ";
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
-    let answered = |rego: &str, name: &str, target: &str| {
+    let reason_with_rego = |rego: &str, name: &str, target: &str| {
         let text = format!("package nova.authz\nimport rego.v1\ndecision := {rego}\n");
         let input = Input::egress_request("x", &host(name), 443, "GET", &path(target));
         decide(&with_rego(&policy, &text), &input).reason
     };
-    let answer = |reason: &str, rule: &str| {
+    let decision_json = |reason: &str, rule: &str| {
         let (allow, audit) = (matches!(reason, "rule" | "would_deny"), reason == "would_deny");
         format!(
             r#"{{"allow": {allow}, "audit": {audit}, "rule_id": "{rule}", "credential": "", "reason": "{reason}"}}"#
         )
     };
     for (rego, name, want) in [
-        (answer("rule", "closed"), "closed.test", DecisionReason::EscapedSlash),
-        (answer("would_deny", "closed"), "closed.test", DecisionReason::EscapedSlash),
-        (answer("l7_mismatch", ""), "closed.test", DecisionReason::EscapedSlash),
-        (answer("rule", "other"), "open.test", DecisionReason::EscapedSlash),
-        (answer("rule", "open"), "closed.test", DecisionReason::EscapedSlash),
-        (answer("no_grant", ""), "closed.test", DecisionReason::NoGrant),
+        (decision_json("rule", "closed"), "closed.test", DecisionReason::EscapedSlash),
+        (decision_json("would_deny", "closed"), "closed.test", DecisionReason::EscapedSlash),
+        (decision_json("l7_mismatch", ""), "closed.test", DecisionReason::EscapedSlash),
+        (decision_json("rule", "other"), "open.test", DecisionReason::EscapedSlash),
+        (decision_json("rule", "open"), "closed.test", DecisionReason::EscapedSlash),
+        (decision_json("no_grant", ""), "closed.test", DecisionReason::NoGrant),
         ("true".to_owned(), "open.test", DecisionReason::EngineError),
-        (answer("rule", "open"), "open.test", DecisionReason::Rule),
-        (answer("l7_mismatch", ""), "open.test", DecisionReason::L7Mismatch),
+        (decision_json("rule", "open"), "open.test", DecisionReason::Rule),
+        (decision_json("l7_mismatch", ""), "open.test", DecisionReason::L7Mismatch),
     ] {
-        assert_eq!(answered(&rego, name, "/a%2Fb"), want, "{rego} {name}");
+        assert_eq!(reason_with_rego(&rego, name, "/a%2Fb"), want, "{rego} {name}");
     }
-    assert_eq!(answered(&answer("rule", "closed"), "closed.test", "/a/b"), DecisionReason::Rule);
+    assert_eq!(reason_with_rego(&decision_json("rule", "closed"), "closed.test", "/a/b"), DecisionReason::Rule);
 }
 
 #[test]
-fn an_engine_that_fails_or_answers_nonsense_denies() {
+fn denies_on_failure_or_invalid_result() {
     let policy = case_policy();
     let input =
         r#"{"direction":"egress","phase":"connect","source":"x","dest_host":"service-a.t.nova","dest_port":443}"#;
@@ -285,6 +285,6 @@ fn an_engine_that_fails_or_answers_nonsense_denies() {
         "decision := {\"allow\": true} if input.source == \"x\"\ndecision := {\"allow\": false} if input.dest_port == 443",
     ] {
         let text = format!("package nova.authz\nimport rego.v1\n{body}\n");
-        assert_eq!(ask(&with_rego(&policy, &text), input), Decision::deny(DecisionReason::EngineError), "{body}");
+        assert_eq!(decide_json(&with_rego(&policy, &text), input), Decision::deny(DecisionReason::EngineError), "{body}");
     }
 }

@@ -16,7 +16,7 @@ use nova_proto::ids::SpiffeId;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::testing::{data, policy_of};
+use crate::testing::{data, load_policy};
 
 const WORKLOADS: [&str; 4] = ["w0", "w1", "w2", "w3"];
 const PATHS: [&str; 19] = [
@@ -74,8 +74,8 @@ fn workload_side() -> impl Strategy<Value = String> {
 
 /// An `http` block, with any of the conditions that may be written there.
 fn http() -> impl Strategy<Value = String> {
-    let written = condition::ALL.iter().filter(|condition| condition.keys().0 == Block::Http);
-    let parts: Vec<_> = written.map(|condition| prop::option::of(select(condition.examples()))).collect();
+    let http_conditions = condition::ALL.iter().filter(|condition| condition.keys().0 == Block::Http);
+    let parts: Vec<_> = http_conditions.map(|condition| prop::option::of(select(condition.examples()))).collect();
     (any::<bool>(), parts).prop_map(|(block, parts)| {
         let parts: Vec<&str> = parts.into_iter().flatten().collect();
         let parts = parts.join(", ");
@@ -87,18 +87,18 @@ fn http() -> impl Strategy<Value = String> {
 fn rule() -> impl Strategy<Value = RuleText> {
     // All callers live in this range; the question of the other property is asked from elsewhere too.
     let caller =
-        (workload_side(), select(vec!["", ", cidr: 10.0.0.0/24"])).prop_map(|(from, at)| format!("{from}{at}"));
+        (workload_side(), select(vec!["", ", cidr: 10.0.0.0/24"])).prop_map(|(from, cidr)| format!("{from}{cidr}"));
     let internal = (caller, workload_side(), select(vec!["web", "raw", "rpc"]), http(), any::<bool>()).prop_map(
         |(from, to, port, http, grpc)| {
-            let asked = match port {
+            let conditions = match port {
                 "raw" => String::new(),
                 "rpc" if grpc => ", grpc: {services: [o.v1.Orders], methods: [Get]}".to_owned(),
                 _ => http,
             };
-            (from, format!("{to}, port: {port}"), asked)
+            (from, format!("{to}, port: {port}"), conditions)
         },
     );
-    let outside = select(vec![
+    let external = select(vec![
         "external: api.example.com, port: 443",
         "external: '*.example.com', port: 443",
         "external: '*.api.example.com', port: 443",
@@ -108,9 +108,9 @@ fn rule() -> impl Strategy<Value = RuleText> {
         "external: via.example.com, port: 443, via: corp",
         "cidr: 10.1.0.0/16, protocol: icmp",
     ]);
-    let egress = (workload_side(), outside, http()).prop_map(|(from, to, http)| {
-        let asked = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
-        (from, to.to_owned(), asked)
+    let egress = (workload_side(), external, http()).prop_map(|(from, to, http)| {
+        let conditions = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
+        (from, to.to_owned(), conditions)
     });
     let caller = select(vec![
         ("external_ca: p, uri: 'spiffe://partner/*'", "web"),
@@ -154,7 +154,7 @@ fn host(text: &str) -> Host {
 
 /// Every pair worth asking about, hostile ones included.
 fn pairs() -> Vec<Input> {
-    let mut all = Vec::new();
+    let mut inputs = Vec::new();
     let names = [
         "w0.t.nova",
         "w1",
@@ -175,73 +175,73 @@ fn pairs() -> Vec<Input> {
     for source in ["w0", "w1", "nobody"] {
         for name in names {
             for port in [443, 9000, 8080] {
-                all.push(Input::egress_connect(source, &host(name), port));
+                inputs.push(Input::egress_connect(source, &host(name), port));
             }
         }
         for kind in ["echo", "redirect"] {
-            all.extend([[10, 1, 2, 3], [10, 9, 9, 9]].map(|to| Input::egress_icmp(source, to.into(), kind)));
+            inputs.extend([[10, 1, 2, 3], [10, 9, 9, 9]].map(|to| Input::egress_icmp(source, to.into(), kind)));
         }
     }
     let id = |text: &str| SpiffeId::new(text).expect(text);
     let peers = [
         Peer::Anonymous,
-        Peer::Own(id("spiffe://n/t/t/w/w0")),
-        Peer::Own(id("spiffe://n/t/t/w/w1")),
-        Peer::Own(id("spiffe://n/t/u/w/w1")),
-        Peer::Own(id("spiffe://partner/a")),
+        Peer::Local(id("spiffe://n/t/t/w/w0")),
+        Peer::Local(id("spiffe://n/t/t/w/w1")),
+        Peer::Local(id("spiffe://n/t/u/w/w1")),
+        Peer::Local(id("spiffe://partner/a")),
         Peer::External { ca: "p".into(), id: id("spiffe://n/t/t/w/w0") },
         Peer::External { ca: "p".into(), id: id("spiffe://partner/a") },
         Peer::External { ca: "q".into(), id: id("spiffe://partner/a/b") },
         Peer::External { ca: "r".into(), id: id("spiffe://partner/a") },
-        named("p", "a.partner.example", "Robot"),
-        named("q", "partner.example", "Robot"),
+        named_peer("p", "a.partner.example", "Robot"),
+        named_peer("q", "partner.example", "Robot"),
     ];
     for target in ["w0", "w1", "nobody"] {
         for port in ["web", "raw", "lb", "rpc", "none"] {
             for peer in &peers {
                 for address in [[10, 1, 0, 1], [10, 9, 0, 1], [192, 0, 2, 1]] {
-                    all.push(Input::ingress_connect(target, port, peer, address.into()));
+                    inputs.push(Input::ingress_connect(target, port, peer, address.into()));
                 }
             }
         }
     }
-    all
+    inputs
 }
 
-fn named(ca: &str, dns: &str, cn: &str) -> Peer {
+fn named_peer(ca: &str, dns: &str, cn: &str) -> Peer {
     Peer::Named { ca: ca.into(), id: None, dns: vec![host(dns)], cn: Some(cn.into()) }
 }
 
 /// All three phases. ICMP messages are no requests.
-fn asked(pair: &Input, method: &str, path: &str) -> Vec<Input> {
+fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     let path = CanonicalPath::parse(path.as_bytes()).expect(path);
     let request = Some(pair.request(method, &path)).filter(|_| pair.icmp().is_none());
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 
 /// The same with what a request may bring along, one thing at a time.
-fn with_more(input: Input, turn: usize) -> Input {
+fn with_extra(input: Input, step: usize) -> Input {
     let token = |subject: &str, role: &str| {
         let claims = [("role".into(), vec![role.into()])].into_iter().collect();
         std::sync::Arc::new(Token { issuer: "i".into(), subject: Some(subject.into()), claims })
     };
-    match turn % 6 {
+    match step % 6 {
         0 => input.with_upgrade("websocket"),
         1 => input.with_upgrade("h2c"),
-        2 => input.with_abilities(["via".into()]),
+        2 => input.with_features(["via".into()]),
         3 => input.with_token(token("s", "z")),
         4 => input.with_token(token("z", "b")),
         _ => input,
     }
 }
 
-fn asks_with_a_slash(input: &Input) -> bool {
+fn has_encoded_slash(input: &Input) -> bool {
     input.path().is_some_and(|path| path.contains("%2F"))
 }
 
 fn load(rules: &[RuleText], node: &str) -> Policy {
     match data(&rules_text(rules), &workloads(), node) {
-        Ok(data) => policy_of(&data),
+        Ok(data) => load_policy(&data),
         Err(report) => panic!("{}\n{report}", rules_text(rules)),
     }
 }
@@ -250,30 +250,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_explanation_says_what_the_engine_says(
+    fn explanation_matches_engine(
         rules in prop::collection::vec(rule(), 0..10), seed in any::<u64>(),
     ) {
         let policy = load(&rules, "node-0");
         policy.self_test().map_err(|error| TestCaseError::fail(error.to_string()))?;
         let mut evaluator = Evaluator::new();
-        let mut turn = usize::try_from(seed % 1_000_003).unwrap_or(0);
+        let mut step = usize::try_from(seed % 1_000_003).unwrap_or(0);
         for pair in pairs() {
-            turn += 1;
-            for input in asked(&pair, METHODS[turn % METHODS.len()], PATHS[turn % PATHS.len()]) {
-                let input = with_more(input, turn / 7);
+            step += 1;
+            for input in phase_inputs(&pair, METHODS[step % METHODS.len()], PATHS[step % PATHS.len()]) {
+                let input = with_extra(input, step / 7);
                 let explained = explain(&policy, &input);
                 let decided = evaluator.decide(&policy, &input);
                 prop_assert_eq!(&explained.decision, &decided, "{:?}\n{}", input, rules_text(&rules));
                 let any_match = explained.rules.iter().any(|rule| rule.matches);
                 prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
                 let accepted = rules_text(&rules).contains("encoded_slash: true");
-                prop_assert!(accepted || !asks_with_a_slash(&input) || !decided.allow, "{}", explained);
+                prop_assert!(accepted || !has_encoded_slash(&input) || !decided.allow, "{}", explained);
             }
         }
     }
 
     #[test]
-    fn the_callers_egress_and_the_callees_ingress_agree(
+    fn egress_and_ingress_agree(
         rules in prop::collection::vec(rule(), 0..10),
         method in select(&METHODS[..]), path in select(&PATHS[..]),
     ) {
@@ -282,22 +282,22 @@ proptest! {
         for (from, source) in WORKLOADS.iter().enumerate() {
             for (to, target) in WORKLOADS.iter().enumerate() {
                 for (port, name) in [(443, "web"), (9000, "raw"), (50051, "rpc")] {
-                    let peer = Peer::Own(SpiffeId::new(format!("spiffe://n/t/t/w/{source}")).expect("valid"));
+                    let peer = Peer::Local(SpiffeId::new(format!("spiffe://n/t/t/w/{source}")).expect("valid"));
                     let callee = host(&format!("{target}.t.nova"));
-                    let out = asked(&Input::egress_connect(*source, &callee, port), method, path);
-                    let inward = Input::ingress_connect(*target, name, &peer, [10, 0, 0, 1].into());
-                    for (out, inward) in out.iter().zip(asked(&inward, method, path)) {
-                        let egress = evaluator.decide(&nodes[from % 2], out);
-                        let ingress = evaluator.decide(&nodes[to % 2], &inward);
-                        prop_assert_eq!(&egress, &ingress, "{:?}\n{}", out, rules_text(&rules));
+                    let outbound = phase_inputs(&Input::egress_connect(*source, &callee, port), method, path);
+                    let inbound = Input::ingress_connect(*target, name, &peer, [10, 0, 0, 1].into());
+                    for (outbound, inbound) in outbound.iter().zip(phase_inputs(&inbound, method, path)) {
+                        let egress = evaluator.decide(&nodes[from % 2], outbound);
+                        let ingress = evaluator.decide(&nodes[to % 2], &inbound);
+                        prop_assert_eq!(&egress, &ingress, "{:?}\n{}", outbound, rules_text(&rules));
                         if egress.allow && !egress.rule_id.is_empty() {
-                            let leads = nodes[from % 2].egress_target(source, &egress.rule_id, &callee, port);
+                            let dial_target = nodes[from % 2].egress_target(source, &egress.rule_id, &callee, port);
                             let is_callee = matches!(
-                                leads,
+                                dial_target,
                                 Some(EgressTarget::Workload { workload, port_name, .. })
                                     if workload == target && port_name == name
                             );
-                            prop_assert!(is_callee, "{:?}", leads);
+                            prop_assert!(is_callee, "{:?}", dial_target);
                         }
                     }
                 }

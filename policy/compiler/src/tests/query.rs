@@ -4,29 +4,29 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use nova_engine::explain;
 use nova_engine::input::*;
-use nova_engine::never::Never;
+use nova_engine::never::MethodError;
 use nova_engine::query::*;
 use nova_model::host::Host;
 
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, policy};
 
 /// What a bundle alone knows of addresses.
-fn none(_: &str) -> Vec<IpAddr> {
+fn no_addresses(_: &str) -> Vec<IpAddr> {
     Vec::new()
 }
 
-fn asked(text: &str) -> Vec<(String, bool)> {
+fn evaluate(text: &str) -> Vec<(String, bool)> {
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
-    let inputs = text.parse::<Pair>().expect(text).inputs(&policy, &none).expect(text);
-    let one = |input: &Input| {
-        let shown = serde_json::to_string(input).expect("an input has a JSON form");
-        (shown, explain::explain(&policy, input).decision.allow)
+    let inputs = text.parse::<Query>().expect(text).inputs(&policy, &no_addresses).expect(text);
+    let evaluate_input = |input: &Input| {
+        let json = serde_json::to_string(input).expect("an input has a JSON form");
+        (json, explain::explain(&policy, input).decision.allow)
     };
-    inputs.iter().map(one).collect()
+    inputs.iter().map(evaluate_input).collect()
 }
 
 #[test]
-fn texts_that_are_no_pairs_say_how_to_write_one() {
+fn rejects_invalid_queries() {
     for bad in [
         "",
         "x",
@@ -42,53 +42,53 @@ fn texts_that_are_no_pairs_say_how_to_write_one() {
         "x y -> z",
         "x -> y a b c",
     ] {
-        let pair = bad.parse::<Pair>();
-        assert!(pair.is_err(), "{bad}: {pair:?}");
+        let query = bad.parse::<Query>();
+        assert!(query.is_err(), "{bad}: {query:?}");
     }
-    for (never, why) in [("TRACE /v1", Never::Method), ("GET /v1?_method=TRACE", Never::Override)] {
-        let pair = format!("x -> service-a {never}").parse::<Pair>();
-        assert!(matches!(pair, Err(PairError::Never(got)) if got == why), "{never}: {pair:?}");
+    for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)] {
+        let query = format!("x -> service-a {request}").parse::<Query>();
+        assert!(matches!(query, Err(QueryError::Method(got)) if got == expected), "{request}: {query:?}");
     }
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
-    let nobody = "nobody -> elsewhere:443".parse::<Pair>().expect("a pair").inputs(&policy, &none);
-    assert!(matches!(nobody, Err(PairError::NotHere(_))), "{nobody:?}");
-    let unclear = "10.64.1.1 -> service-a".parse::<Pair>().expect("a pair").inputs(&policy, &none);
-    assert!(matches!(&unclear, Err(PairError::Port { known, .. }) if known.len() > 1), "{unclear:?}");
+    let not_on_node = "nobody -> elsewhere:443".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
+    assert!(matches!(not_on_node, Err(QueryError::NotOnNode(_))), "{not_on_node:?}");
+    let ambiguous = "10.64.1.1 -> service-a".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
+    assert!(matches!(&ambiguous, Err(QueryError::Port { known, .. }) if known.len() > 1), "{ambiguous:?}");
 }
 
 #[test]
-fn a_name_that_does_not_exist_leads_to_the_one_that_was_meant() {
+fn suggests_similar_names() {
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
-    let unknown = "servcie-a -> elsewhere:443".parse::<Pair>().expect("a pair").inputs(&policy, &none);
-    assert!(matches!(&unknown, Err(PairError::Unknown { meant, .. }) if meant == "service-a"), "{unknown:?}");
-    for (pair, hint) in [
+    let unknown = "servcie-a -> elsewhere:443".parse::<Query>().expect("a pair").inputs(&policy, &no_addresses);
+    assert!(matches!(&unknown, Err(QueryError::Unknown { suggestion, .. }) if suggestion == "service-a"), "{unknown:?}");
+    for (query, hint) in [
         ("service-a -> api.strpie.com", "did you mean api.stripe.com?"),
         ("10.64.9.9 -> service-a:helth", "only health, https"),
         ("y -> service-a:https", "or did you mean x?"),
         ("service-a -> api.stripe.com:444", "no rule from workload service-a to api.stripe.com:444: add one"),
     ] {
-        let inputs = pair.parse::<Pair>().expect(pair).inputs(&policy, &none).expect(pair);
+        let inputs = query.parse::<Query>().expect(query).inputs(&policy, &no_addresses).expect(query);
         let explained = explain::explain(&policy, &inputs[0]).hint;
-        assert!(explained.contains(hint), "{pair}: {explained}");
+        assert!(explained.contains(hint), "{query}: {explained}");
     }
     let input = Input::egress_connect("servcie-a", &Host::parse("api.stripe.com").expect("a host"), 443);
     assert!(explain::explain(&policy, &input).hint.contains("did you mean service-a?"));
 }
 
 #[test]
-fn a_pair_is_asked_at_both_of_its_ends() {
-    let both = asked("x -> service-a GET /v1/orders/42");
+fn evaluates_egress_and_ingress() {
+    let both = evaluate("x -> service-a GET /v1/orders/42");
     assert_eq!(both.len(), 2, "{both:?}");
     assert!(both[0].0.contains(r#""direction":"egress""#) && both[0].0.contains(r#""dest_port":443"#), "{both:?}");
     assert!(both[1].0.contains(r#""port":"https""#), "{both:?}");
     assert!(both.iter().all(|(_, allow)| *allow), "{both:?}");
-    assert!(asked("x -> service-a.t.nova:443 DELETE /v1/orders/42").iter().all(|(_, allow)| !allow));
-    assert_eq!(asked("x -> service-a:https POST /v1/orders/1"), asked("x -> service-a:443 POST /v1/orders/1"));
+    assert!(evaluate("x -> service-a.t.nova:443 DELETE /v1/orders/42").iter().all(|(_, allow)| !allow));
+    assert_eq!(evaluate("x -> service-a:https POST /v1/orders/1"), evaluate("x -> service-a:443 POST /v1/orders/1"));
 }
 
 #[test]
-fn outside_hosts_identities_and_addresses_have_one_end_here() {
-    for (text, wanted) in [
+fn evaluates_only_local_end() {
+    for (text, expected) in [
         ("service-a -> api.stripe.com", true),
         ("x -> api.stripe.com:443", false),
         ("x -> 10.20.0.7:5432 opaque", true),
@@ -98,20 +98,20 @@ fn outside_hosts_identities_and_addresses_have_one_end_here() {
         ("10.64.9.9 -> service-a:health", true),
         ("10.99.9.9 -> service-a:health", false),
     ] {
-        let got = asked(text);
-        assert_eq!(got.iter().map(|(_, allow)| *allow).collect::<Vec<_>>(), [wanted], "{text}: {got:?}");
+        let got = evaluate(text);
+        assert_eq!(got.iter().map(|(_, allow)| *allow).collect::<Vec<_>>(), [expected], "{text}: {got:?}");
     }
 }
 
 #[test]
-fn where_rules_ask_for_the_callers_address_it_is_asked_about_or_has_to_be_given() {
+fn requires_caller_address_for_cidr_rules() {
     let rules = "rules:\n- {id: near, tenant: t, from: {workload: x, cidr: 10.0.0.0/30}, to: {workload: a, port: web}, http: {methods: [PUT]}}\n";
     let workloads = "trust_domain: n\nendpoints:\n\
             - {workload_id: x, tenant: t, pod_uid: px, workload_ip: 10.0.0.1, node: n1}\n\
             - {workload_id: a, tenant: t, pod_uid: pa, workload_ip: 10.0.0.2, node: n1, ports: [{name: web, port: 443, mode: mtls, protocol: http}]}\n";
     let policy = policy(rules, workloads, "n1");
-    let callee = |text: &str, known: &[IpAddr]| -> Result<Vec<bool>, PairError> {
-        let inputs = text.parse::<Pair>().expect(text).inputs(&policy, &|_| known.to_vec())?;
+    let callee = |text: &str, known: &[IpAddr]| -> Result<Vec<bool>, QueryError> {
+        let inputs = text.parse::<Query>().expect(text).inputs(&policy, &|_| known.to_vec())?;
         Ok(inputs[1..].iter().map(|input| explain::explain(&policy, input).decision.allow).collect())
     };
     let (near, far): (IpAddr, IpAddr) = (Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 1, 1).into());

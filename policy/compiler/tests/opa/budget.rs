@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use nova_engine::data::NodeData;
 use nova_engine::engine::{Evaluator, Policy};
-use nova_policy::publish::Evaluation;
+use nova_policy::publish::EngineKind;
 
 use super::process;
-use super::worlds::{NOW, Signer, data};
+use super::worlds::{NOW, Signer, compile_node_data};
 
 /// One module for all kinds of harm, chosen by the source: compiling one takes seconds in a debug build.
-const HARM: &str = r#"package nova.authz
+const MALICIOUS_POLICY: &str = r#"package nova.authz
 
 import rego.v1
 
@@ -35,7 +35,7 @@ decision := {"allow": true, "audit": false, "rule_id": "", "credential": "", "re
 	input.source == "allows-without-grant"
 }
 "#;
-const KINDS: [&str; 6] = [
+const ATTACKS: [&str; 6] = [
     "runs-for-minutes",
     "fills-the-memory",
     "contradicts-itself",
@@ -44,7 +44,7 @@ const KINDS: [&str; 6] = [
     "allows-without-grant",
 ];
 
-fn files(rego: &str, wasm: Option<Vec<u8>>) -> BTreeMap<String, Vec<u8>> {
+fn bundle_files(rego: &str, wasm: Option<Vec<u8>>) -> BTreeMap<String, Vec<u8>> {
     let data = node_data();
     let mut manifest = serde_json::json!({"revision": "harm", "roots": ["nova"], "rego_version": 1, "metadata": {"serial": 1, "expires": NOW + 60}});
     let mut files = BTreeMap::from([
@@ -65,36 +65,36 @@ fn load(files: &BTreeMap<String, Vec<u8>>) -> Result<Policy, nova_engine::engine
 }
 
 /// A policy that does harm denies in time, again and again, and the thread's other policy is not affected.
-fn denies(policy: &Policy, good: &Policy) {
-    let ask = |source: &str| {
+fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
+    let input_from = |source: &str| {
         let text = format!(
             r#"{{"direction":"egress","phase":"connect","source":"{source}","dest_host":"service-a.t.nova","dest_port":443}}"#
         );
         serde_json::from_str(&text).expect("an input")
     };
     let mut evaluator = Evaluator::new();
-    for kind in KINDS.iter().chain(&KINDS) {
-        let got = evaluator.decide(policy, &ask(kind));
-        assert_eq!((got.allow, got.reason.as_str()), (false, "engine_error"), "{}: {kind}", policy.engine_name());
-        assert!(evaluator.decide(good, &ask("x")).allow);
+    for attack in ATTACKS.iter().chain(&ATTACKS) {
+        let decision = evaluator.decide(policy, &input_from(attack));
+        assert_eq!((decision.allow, decision.reason.as_str()), (false, "engine_error"), "{}: {attack}", policy.engine_name());
+        assert!(evaluator.decide(healthy, &input_from("x")).allow);
     }
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn policies_that_loop_fill_memory_abort_or_answer_nonsense_deny() {
-    let good = Signer::new().policy(&node_data(), Evaluation::Rego);
-    denies(&load(&files(HARM, None)).expect("it loads"), &good);
-    let program = process::program();
-    denies(&load(&files(HARM, Some(compiled(&program, "a.rego", HARM)))).expect("it loads"), &good);
+fn malicious_policies_fail_closed() {
+    let healthy = Signer::new().policy(&node_data(), EngineKind::Rego);
+    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, None)).expect("it loads"), &healthy);
+    let program = process::find_opa();
+    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, Some(compile_to_wasm(&program, "a.rego", MALICIOUS_POLICY)))).expect("it loads"), &healthy);
 }
 
 fn node_data() -> NodeData {
-    data(include_str!("../data/decision-rules.yaml"), include_str!("../data/decision-workloads.yaml"), "node-1")
+    compile_node_data(include_str!("../data/decision-rules.yaml"), include_str!("../data/decision-workloads.yaml"), "node-1")
 }
 
 /// What OPA compiles Rego to. The file name ends up in the module.
-pub(crate) fn compiled(program: &std::path::Path, name: &str, rego: &str) -> Vec<u8> {
+pub(crate) fn compile_to_wasm(program: &std::path::Path, name: &str, rego: &str) -> Vec<u8> {
     let dir = tempfile::tempdir().expect("temp dir");
     std::fs::write(dir.path().join(name), rego).expect("write");
     let build = ["build", "-t", "wasm", "-e", "nova/authz/decision", "-o", "b.tar.gz", name];

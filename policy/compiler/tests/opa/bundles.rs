@@ -11,11 +11,11 @@ use nova_engine::data::NodeData;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::Input;
 use nova_engine::verify;
-use nova_policy::publish::Evaluation;
+use nova_policy::publish::EngineKind;
 
-use super::process::client::Remote;
-use super::process::{self, Server};
-use super::worlds::{NOW, REGO, Signer, data, options};
+use super::process::client::RemoteEngine;
+use super::process::{self, OpaServer};
+use super::worlds::{NOW, REGO, Signer, compile_node_data, verify_options};
 
 const RULES: &str = include_str!("../data/decision-rules.yaml");
 const WORKLOADS: &str = include_str!("../data/decision-workloads.yaml");
@@ -38,16 +38,16 @@ fn rs256() -> KeyPair {
     }
 }
 
-fn pairs() -> [KeyPair; 3] {
+fn key_pairs() -> [KeyPair; 3] {
     [KeyPair::es256().expect("a key"), rs256(), KeyPair::eddsa().expect("a key")]
 }
 
 fn node_data() -> NodeData {
-    data(RULES, WORKLOADS, SCOPE)
+    compile_node_data(RULES, WORKLOADS, SCOPE)
 }
 
 /// Flags with which OPA verifies a bundle.
-fn verifying<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
+fn verification_flags<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
     [
         "--verification-key",
         "public.pem",
@@ -62,42 +62,42 @@ fn verifying<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn real_opa_verifies_and_runs_our_bundles_and_refuses_changed_ones() {
-    let program = process::program();
+fn opa_verifies_and_runs_our_bundles() {
+    let program = process::find_opa();
     let data = node_data();
-    for pair in pairs() {
+    for pair in key_pairs() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let at = dir.path();
-        let signer = Signer::of(&pair, "k");
-        let bundle = signer.bundle(&data, Evaluation::Rego);
-        std::fs::write(at.join("public.pem"), &pair.public_pem).expect("write");
-        std::fs::write(at.join("ours.tar.gz"), &bundle).expect("write");
-        std::fs::write(at.join("wasm.tar.gz"), signer.bundle(&data, Evaluation::Wasm)).expect("write");
-        std::fs::write(at.join("changed.tar.gz"), changed(&bundle)).expect("write");
-        let verifies = |file: &str, scope: &str| {
+        let root = dir.path();
+        let signer = Signer::from_key_pair(&pair, "k");
+        let bundle = signer.bundle(&data, EngineKind::Rego);
+        std::fs::write(root.join("public.pem"), &pair.public_pem).expect("write");
+        std::fs::write(root.join("ours.tar.gz"), &bundle).expect("write");
+        std::fs::write(root.join("wasm.tar.gz"), signer.bundle(&data, EngineKind::Wasm)).expect("write");
+        std::fs::write(root.join("changed.tar.gz"), tamper(&bundle)).expect("write");
+        let opa_verify = |file: &str, scope: &str| {
             let mut arguments = vec!["build", "-b", file, "-o", "out.tar.gz"];
-            arguments.extend(verifying(&pair, scope));
-            process::run(&program, at, &arguments)
+            arguments.extend(verification_flags(&pair, scope));
+            process::run(&program, root, &arguments)
         };
-        verifies("ours.tar.gz", SCOPE).expect(pair.algorithm);
-        verifies("wasm.tar.gz", SCOPE).expect(pair.algorithm);
-        assert!(verifies("ours.tar.gz", "node-2").is_err_and(|why| why.contains("scope")), "{}", pair.algorithm);
-        assert!(verifies("changed.tar.gz", SCOPE).is_err_and(|why| why.contains("digest")), "{}", pair.algorithm);
+        opa_verify("ours.tar.gz", SCOPE).expect(pair.algorithm);
+        opa_verify("wasm.tar.gz", SCOPE).expect(pair.algorithm);
+        assert!(opa_verify("ours.tar.gz", "node-2").is_err_and(|error| error.contains("scope")), "{}", pair.algorithm);
+        assert!(opa_verify("changed.tar.gz", SCOPE).is_err_and(|error| error.contains("digest")), "{}", pair.algorithm);
         let mut arguments = vec!["-b", "ours.tar.gz"];
-        arguments.extend(verifying(&pair, SCOPE));
-        let server = Server::start(&program, at, &arguments).expect("OPA serves our bundle");
-        let policy = signer.policy(&data, Evaluation::Rego);
+        arguments.extend(verification_flags(&pair, SCOPE));
+        let server = OpaServer::start(&program, root, &arguments).expect("OPA serves our bundle");
+        let policy = signer.policy(&data, EngineKind::Rego);
         let vectors =
-            policy.with_engine(Remote::new(&server.socket)).self_test().expect("OPA answers as the bundle says");
+            policy.with_engine(RemoteEngine::new(&server.socket)).self_test().expect("OPA answers as the bundle says");
         assert!(vectors > 40, "{vectors}");
         arguments[1] = "changed.tar.gz";
         drop(server);
-        assert!(Server::start(&program, at, &arguments).is_none(), "{}", pair.algorithm);
+        assert!(OpaServer::start(&program, root, &arguments).is_none(), "{}", pair.algorithm);
     }
 }
 
 /// The same bundle with one byte of a file changed.
-fn changed(bundle: &[u8]) -> Vec<u8> {
+fn tamper(bundle: &[u8]) -> Vec<u8> {
     let mut files = unpack(bundle);
     files.get_mut("nova/authz.rego").expect("the Rego").push(b'\n');
     pack(&files)
@@ -129,72 +129,72 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn real_opa_inspects_our_bundles() {
-    let program = process::program();
+fn opa_inspects_our_bundles() {
+    let program = process::find_opa();
     let dir = tempfile::tempdir().expect("temp dir");
-    for (evaluation, wasm) in [(Evaluation::Rego, false), (Evaluation::Wasm, true)] {
-        let bundle = Signer::new().bundle(&node_data(), evaluation);
+    for (engine_kind, wasm) in [(EngineKind::Rego, false), (EngineKind::Wasm, true)] {
+        let bundle = Signer::new().bundle(&node_data(), engine_kind);
         std::fs::write(dir.path().join("ours.tar.gz"), bundle).expect("write");
         let text = process::run(&program, dir.path(), &["inspect", "ours.tar.gz", "-f", "json"]).expect("OPA reads it");
-        let seen: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        assert_eq!(seen["manifest"]["revision"], "node-1@1");
-        assert_eq!(seen["manifest"]["roots"], serde_json::json!(["nova"]));
-        assert_eq!(seen["namespaces"]["data.nova.authz"][0], "nova/authz.rego");
-        let module = &seen["manifest"]["wasm"][0];
+        let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        assert_eq!(report["manifest"]["revision"], "node-1@1");
+        assert_eq!(report["manifest"]["roots"], serde_json::json!(["nova"]));
+        assert_eq!(report["namespaces"]["data.nova.authz"][0], "nova/authz.rego");
+        let module = &report["manifest"]["wasm"][0];
         assert_eq!(*module == serde_json::json!({"entrypoint": "nova/authz/decision", "module": "policy.wasm"}), wasm);
     }
 }
 
 /// A folder as an author has it before OPA builds or signs it.
-fn source_folder(at: &Path, pair: &KeyPair) {
-    let nova = at.join("source/nova");
+fn write_source_dir(root: &Path, pair: &KeyPair) {
+    let nova = root.join("source/nova");
     std::fs::create_dir_all(&nova).expect("mkdir");
     let manifest = serde_json::json!({"revision": "theirs", "roots": ["nova"], "rego_version": 1, "metadata": {"serial": 7, "expires": NOW + 60}});
-    std::fs::write(at.join("source/.manifest"), manifest.to_string()).expect("write");
+    std::fs::write(root.join("source/.manifest"), manifest.to_string()).expect("write");
     let data = serde_json::json!({ "nova": node_data() });
-    std::fs::write(at.join("source/data.json"), data.to_string()).expect("write");
+    std::fs::write(root.join("source/data.json"), data.to_string()).expect("write");
     std::fs::copy(REGO, nova.join("authz.rego")).expect("copy");
-    std::fs::write(at.join("private.pem"), &pair.private_pem).expect("write");
-    std::fs::write(at.join("claims.json"), r#"{"keyid": "k", "scope": "node-1", "iss": "test"}"#).expect("write");
+    std::fs::write(root.join("private.pem"), &pair.private_pem).expect("write");
+    std::fs::write(root.join("claims.json"), r#"{"keyid": "k", "scope": "node-1", "iss": "test"}"#).expect("write");
 }
 
-fn decides(policy: &Policy) {
-    let ask = |host: &str| {
+fn assert_decisions(policy: &Policy) {
+    let is_allowed = |host: &str| {
         let text =
             format!(r#"{{"direction":"egress","phase":"connect","source":"x","dest_host":"{host}","dest_port":443}}"#);
         let input: Input = serde_json::from_str(&text).expect("an input");
         Evaluator::new().decide(policy, &input).allow
     };
-    assert!(ask("service-a.t.nova") && !ask("service-b.t.nova"));
+    assert!(is_allowed("service-a.t.nova") && !is_allowed("service-b.t.nova"));
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn we_verify_and_run_what_real_opa_built_and_signed() {
-    let program = process::program();
-    for pair in pairs() {
+fn loads_bundles_signed_by_opa() {
+    let program = process::find_opa();
+    for pair in key_pairs() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let at = dir.path();
-        source_folder(at, &pair);
-        let signer = Signer::of(&pair, "k");
+        let root = dir.path();
+        write_source_dir(root, &pair);
+        let signer = Signer::from_key_pair(&pair, "k");
         let signing =
             ["--signing-key", "../private.pem", "--signing-alg", pair.algorithm, "--claims-file", "../claims.json"];
-        let source = at.join("source");
-        let run = |first: &[&str]| {
-            let arguments: Vec<&str> = first.iter().chain(&signing).copied().collect();
-            process::run(&program, &source, &arguments).unwrap_or_else(|why| panic!("{}: {why}", pair.algorithm));
+        let source = root.join("source");
+        let run = |command: &[&str]| {
+            let arguments: Vec<&str> = command.iter().chain(&signing).copied().collect();
+            process::run(&program, &source, &arguments).unwrap_or_else(|error| panic!("{}: {error}", pair.algorithm));
         };
         run(&["build", "-b", ".", "-o", "../rego.tar.gz"]);
         run(&["build", "-b", ".", "-t", "wasm", "-e", "nova/authz/decision", "-o", "../wasm.tar.gz"]);
         for (file, engine) in [("rego.tar.gz", "regorus"), ("wasm.tar.gz", "opa-wasm")] {
-            let bundle = std::fs::read(at.join(file)).expect("a bundle");
+            let bundle = std::fs::read(root.join(file)).expect("a bundle");
             let policy = signer.load(&bundle, SCOPE).expect(file);
             assert_eq!((policy.engine_name(), policy.serial()), (engine, 7), "{file}");
-            decides(&policy);
-            let refused = |options: &VerifyOptions<'_>| verify(&bundle, options).map_err(|error| error.reason()).err();
-            assert_eq!(refused(&options(&signer.keys, "node-2")), Some("scope_mismatch"));
-            let other = Signer::of(&pairs_like(&pair), "k");
-            assert_eq!(refused(&options(&other.keys, SCOPE)), Some("bad_signature"));
+            assert_decisions(&policy);
+            let rejection = |options: &VerifyOptions<'_>| verify(&bundle, options).map_err(|error| error.reason()).err();
+            assert_eq!(rejection(&verify_options(&signer.keys, "node-2")), Some("scope_mismatch"));
+            let other = Signer::from_key_pair(&same_algorithm_key(&pair), "k");
+            assert_eq!(rejection(&verify_options(&other.keys, SCOPE)), Some("bad_signature"));
         }
         // `opa sign` only writes the signature file; the author packs the folder.
         run(&["sign", "-b", "."]);
@@ -202,15 +202,15 @@ fn we_verify_and_run_what_real_opa_built_and_signed() {
         for name in [".manifest", ".signatures.json", "data.json", "nova/authz.rego"] {
             files.insert(name.to_owned(), std::fs::read(source.join(name)).expect(name));
         }
-        decides(&signer.load(&pack(&files), SCOPE).expect("it loads"));
+        assert_decisions(&signer.load(&pack(&files), SCOPE).expect("it loads"));
         files.insert("data.json".to_owned(), br#"{"nova":{}}"#.to_vec());
-        let error = verify(&pack(&files), &options(&signer.keys, SCOPE)).map_err(|error| error.reason());
+        let error = verify(&pack(&files), &verify_options(&signer.keys, SCOPE)).map_err(|error| error.reason());
         assert_eq!(error.err(), Some("digest_mismatch"));
     }
 }
 
 /// Another key of the same kind.
-fn pairs_like(pair: &KeyPair) -> KeyPair {
+fn same_algorithm_key(pair: &KeyPair) -> KeyPair {
     match pair.algorithm {
         "ES256" => KeyPair::es256().expect("a key"),
         "EdDSA" => KeyPair::eddsa().expect("a key"),
@@ -219,18 +219,18 @@ fn pairs_like(pair: &KeyPair) -> KeyPair {
 }
 
 #[test]
-fn two_keys_are_valid_at_once_and_a_retired_one_is_not() {
+fn supports_signing_key_rotation() {
     let data = node_data();
     let (old, new) = (KeyPair::es256().expect("a key"), KeyPair::eddsa().expect("a key"));
     let sign = |pair: &KeyPair, id: &str| {
-        let how = nova_policy::publish::Publish {
-            key: &Signer::of(pair, id).key,
+        let publish_options = nova_policy::publish::PublishOptions {
+            key: &Signer::from_key_pair(pair, id).key,
             key_id: id,
             serial: 1,
             now: NOW,
             expires_in: 60,
         };
-        nova_policy::publish::bundle_of(&data, &how).expect("a bundle")
+        nova_policy::publish::build_bundle(&data, &publish_options).expect("a bundle")
     };
     let (by_old, by_new) = (sign(&old, "2026-11"), sign(&new, "2026-12"));
     let keys = |known: &[(&str, &KeyPair)]| {
@@ -240,20 +240,20 @@ fn two_keys_are_valid_at_once_and_a_retired_one_is_not() {
         }
         keys
     };
-    let got = |bundle: &[u8], keys: &VerifyKeys| match verify(bundle, &options(keys, SCOPE)) {
+    let key_id_or_reason = |bundle: &[u8], keys: &VerifyKeys| match verify(bundle, &verify_options(keys, SCOPE)) {
         Ok(bundle) => bundle.key_id().to_owned(),
         Err(error) => error.reason().to_owned(),
     };
     let both = keys(&[("2026-11", &old), ("2026-12", &new)]);
-    assert_eq!((got(&by_old, &both), got(&by_new, &both)), ("2026-11".to_owned(), "2026-12".to_owned()));
-    let after = keys(&[("2026-12", &new)]);
-    assert_eq!((got(&by_old, &after), got(&by_new, &after)), ("unknown_key".to_owned(), "2026-12".to_owned()));
+    assert_eq!((key_id_or_reason(&by_old, &both), key_id_or_reason(&by_new, &both)), ("2026-11".to_owned(), "2026-12".to_owned()));
+    let rotated = keys(&[("2026-12", &new)]);
+    assert_eq!((key_id_or_reason(&by_old, &rotated), key_id_or_reason(&by_new, &rotated)), ("unknown_key".to_owned(), "2026-12".to_owned()));
     // A token chooses among the keys by id, and only by id: the right key under another's id is the wrong key.
     let swapped = keys(&[("2026-11", &new), ("2026-12", &old)]);
     assert_eq!(
-        (got(&by_old, &swapped), got(&by_new, &swapped)),
+        (key_id_or_reason(&by_old, &swapped), key_id_or_reason(&by_new, &swapped)),
         ("algorithm_mismatch".to_owned(), "algorithm_mismatch".to_owned())
     );
-    let pinned = VerifyOptions { key_id: Some("2026-12"), ..options(&both, SCOPE) };
+    let pinned = VerifyOptions { key_id: Some("2026-12"), ..verify_options(&both, SCOPE) };
     assert_eq!(verify(&by_old, &pinned).map_err(|error| error.reason()).err(), Some("algorithm_mismatch"));
 }

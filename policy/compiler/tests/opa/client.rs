@@ -6,35 +6,35 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_engine::decision::Decision;
-use nova_engine::engine::{Engine, LoadError, Machine};
+use nova_engine::engine::{Engine, LoadError, EngineInstance};
 use nova_engine::input::Input;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// How long one read or write may wait, also on a busy machine.
-const DEADLINE: Duration = Duration::from_secs(60);
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest line of a response's head, most lines, and largest body, in bytes.
-const MAX_LINE: u64 = 8 * 1024;
-const MAX_LINES: usize = 64;
-const MAX_BODY: usize = 4 * 1024 * 1024;
+const MAX_LINE_LEN: u64 = 8 * 1024;
+const MAX_HEADERS: usize = 64;
+const MAX_BODY_LEN: usize = 4 * 1024 * 1024;
 
 /// The engine.
-pub(crate) struct Remote {
+pub(crate) struct RemoteEngine {
     socket: PathBuf,
 }
 
-impl Remote {
+impl RemoteEngine {
     pub(crate) fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned() }
     }
 }
 
-impl Engine for Remote {
+impl Engine for RemoteEngine {
     fn name(&self) -> &'static str {
         "opa-server"
     }
 
-    fn machine(&self) -> Result<Box<dyn Machine>, LoadError> {
+    fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError> {
         let client = OpaClient::connect(&self.socket).map_err(|error| LoadError::Compile(error.to_string()))?;
         Ok(Box::new(client))
     }
@@ -60,7 +60,7 @@ pub(crate) enum OpaError {
 }
 
 #[derive(serde::Deserialize)]
-struct Answer<T> {
+struct DataResponse<T> {
     result: Option<T>,
 }
 
@@ -71,8 +71,8 @@ impl OpaClient {
     /// When nothing listens there.
     pub(crate) fn connect(socket: &Path) -> Result<Self, OpaError> {
         let stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(DEADLINE))?;
-        stream.set_write_timeout(Some(DEADLINE))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         Ok(Self { stream: BufReader::new(stream) })
     }
 
@@ -89,27 +89,27 @@ impl OpaClient {
     ///
     /// # Errors
     /// When the server does not answer or fails. The connection is of no use after an error.
-    pub(crate) fn ask<T: DeserializeOwned>(&mut self, input: &impl serde::Serialize) -> Result<Option<T>, OpaError> {
-        self.ask_at("nova/authz/decision", input)
+    pub(crate) fn query<T: DeserializeOwned>(&mut self, input: &impl serde::Serialize) -> Result<Option<T>, OpaError> {
+        self.query_path("nova/authz/decision", input)
     }
 
     /// What the policy says at another path than the decision; `None` when it is undefined.
     ///
     /// # Errors
     /// When the server does not answer or fails. The connection is of no use after an error.
-    pub(crate) fn ask_at<T: DeserializeOwned>(
+    pub(crate) fn query_path<T: DeserializeOwned>(
         &mut self,
         path: &str,
         input: &impl serde::Serialize,
     ) -> Result<Option<T>, OpaError> {
         #[derive(serde::Serialize)]
-        struct Question<'a, I> {
+        struct DataRequest<'a, I> {
             input: &'a I,
         }
-        let body = serde_json::to_vec(&Question { input }).map_err(|_| OpaError::Http("the input is no JSON"))?;
-        let answer = self.request("POST", &format!("/v1/data/{path}"), &body)?;
-        let answer: Answer<T> = serde_json::from_slice(&answer).map_err(|_| OpaError::Http("not the JSON expected"))?;
-        Ok(answer.result)
+        let body = serde_json::to_vec(&DataRequest { input }).map_err(|_| OpaError::Http("the input is no JSON"))?;
+        let response = self.request("POST", &format!("/v1/data/{path}"), &body)?;
+        let response: DataResponse<T> = serde_json::from_slice(&response).map_err(|_| OpaError::Http("not the JSON expected"))?;
+        Ok(response.result)
     }
 
     fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>, OpaError> {
@@ -120,7 +120,7 @@ impl OpaClient {
         .into_bytes();
         request.extend_from_slice(body);
         self.stream.get_mut().write_all(&request)?;
-        let (status, length) = self.head()?;
+        let (status, length) = self.read_head()?;
         let mut body = vec![0; length];
         self.stream.read_exact(&mut body)?;
         match status {
@@ -130,28 +130,28 @@ impl OpaClient {
     }
 
     /// Status and length of the body.
-    fn head(&mut self) -> Result<(u16, usize), OpaError> {
-        let first = self.line()?;
-        let status = first.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
+    fn read_head(&mut self) -> Result<(u16, usize), OpaError> {
+        let status_line = self.read_line()?;
+        let status = status_line.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
         let status = status.ok_or(OpaError::Http("no status line"))?;
         let mut length = (status == 204).then_some(0);
-        for _ in 0..MAX_LINES {
-            let line = self.line()?;
+        for _ in 0..MAX_HEADERS {
+            let line = self.read_line()?;
             if line.is_empty() {
                 return length.map(|length| (status, length)).ok_or(OpaError::Http("no Content-Length"));
             }
             let (name, value) = line.split_once(':').ok_or(OpaError::Http("a header without a colon"))?;
             if name.eq_ignore_ascii_case("content-length") {
-                let told = value.trim().parse().ok().filter(|length| *length <= MAX_BODY);
-                length = Some(told.ok_or(OpaError::Http("the body is too large"))?);
+                let declared = value.trim().parse().ok().filter(|length| *length <= MAX_BODY_LEN);
+                length = Some(declared.ok_or(OpaError::Http("the body is too large"))?);
             }
         }
         Err(OpaError::Http("too many headers"))
     }
 
-    fn line(&mut self) -> Result<String, OpaError> {
+    fn read_line(&mut self) -> Result<String, OpaError> {
         let mut line = String::new();
-        (&mut self.stream).take(MAX_LINE).read_line(&mut line)?;
+        (&mut self.stream).take(MAX_LINE_LEN).read_line(&mut line)?;
         match line.strip_suffix("\r\n") {
             Some(line) => Ok(line.to_owned()),
             None => Err(OpaError::Http("the head is cut short")),
@@ -159,13 +159,13 @@ impl OpaClient {
     }
 }
 
-impl Machine for OpaClient {
+impl EngineInstance for OpaClient {
     fn decide(&mut self, input: &Input) -> Option<Decision> {
-        self.ask(input).ok()?
+        self.query(input).ok()?
     }
 
-    fn answer(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
-        self.ask(input).ok()?
+    fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
+        self.query(input).ok()?
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     /// Answers one request with `response` and returns what the client made of it.
-    fn answered(response: &str) -> Result<Option<serde_json::Value>, OpaError> {
+    fn query_with_response(response: &str) -> Result<Option<serde_json::Value>, OpaError> {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("opa.sock");
         let listener = UnixListener::bind(&path).expect("bind");
@@ -184,14 +184,14 @@ mod tests {
         let (mut server, _) = listener.accept().expect("accept");
         server.write_all(response.as_bytes()).expect("write");
         server.shutdown(std::net::Shutdown::Write).expect("shutdown");
-        client.ask(&serde_json::json!({}))
+        client.query(&serde_json::json!({}))
     }
 
     #[test]
-    fn only_a_whole_answer_with_a_result_is_an_answer() {
+    fn rejects_malformed_responses() {
         let ok = |body: &str| format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        assert!(answered(&ok(r#"{"result":true}"#)).is_ok_and(|answer| answer == Some(true.into())));
-        assert!(answered(&ok("{}")).is_ok_and(|answer| answer.is_none()));
+        assert!(query_with_response(&ok(r#"{"result":true}"#)).is_ok_and(|response| response == Some(true.into())));
+        assert!(query_with_response(&ok("{}")).is_ok_and(|response| response.is_none()));
         for bad in [
             "",
             "HTTP/1.1 200 OK\r\n",
@@ -204,7 +204,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n",
         ] {
-            assert!(answered(bad).is_err(), "{bad:?}");
+            assert!(query_with_response(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -8,12 +8,12 @@ use nova_engine::input::Input;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::process::client::Remote;
-use super::worlds::{REGO, data};
+use super::process::client::RemoteEngine;
+use super::worlds::{REGO, compile_node_data};
 use super::{process, worlds};
 
 #[derive(Deserialize)]
-struct World {
+struct Suite {
     name: String,
     rules: Value,
     workloads: Value,
@@ -25,12 +25,12 @@ struct Case {
     name: String,
     input: Value,
     /// `allow` follows from the reason; rule, audit and credential are empty when absent.
-    want: Want,
+    want: Expected,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Want {
+struct Expected {
     reason: String,
     #[serde(default)]
     rule: String,
@@ -38,8 +38,8 @@ struct Want {
     credential: String,
 }
 
-impl Want {
-    fn answer(&self) -> Value {
+impl Expected {
+    fn to_json(&self) -> Value {
         json!({
             "allow": matches!(self.reason.as_str(), "rule" | "connect" | "would_deny"),
             "audit": self.reason == "would_deny",
@@ -52,109 +52,109 @@ impl Want {
 
 const NODE: &str = "node-1";
 
-fn worlds() -> Vec<World> {
-    let worlds: Vec<World> = serde_json::from_str(include_str!("../data/decisions.json")).expect("decisions.json");
-    let cases: usize = worlds.iter().map(|world| world.cases.len()).sum();
+fn load_suites() -> Vec<Suite> {
+    let suites: Vec<Suite> = serde_json::from_str(include_str!("../data/decisions.json")).expect("decisions.json");
+    let cases: usize = suites.iter().map(|suite| suite.cases.len()).sum();
     assert!(cases > 500, "only {cases} cases");
-    worlds
+    suites
 }
 
-fn compiled(world: &World) -> worlds::World {
+fn compile(suite: &Suite) -> worlds::TestPolicies {
     // JSON is YAML, so the files of a world can stand in the vectors as they are.
-    worlds::World::new(data(&world.rules.to_string(), &world.workloads.to_string(), NODE))
+    worlds::TestPolicies::new(compile_node_data(&suite.rules.to_string(), &suite.workloads.to_string(), NODE))
 }
 
-fn check(name: &str, engine: &str, world: &World, mut answer: impl FnMut(&Value) -> Option<Value>) {
-    let mut wrong = Vec::new();
-    for case in &world.cases {
-        let got = answer(&case.input);
-        if got.as_ref() != Some(&case.want.answer()) {
-            wrong.push(format!("{name}/{}: {engine} says {got:?}, not {:?}", case.name, case.want.answer()));
+fn assert_cases(name: &str, engine: &str, suite: &Suite, mut evaluate: impl FnMut(&Value) -> Option<Value>) {
+    let mut mismatches = Vec::new();
+    for case in &suite.cases {
+        let actual = evaluate(&case.input);
+        if actual.as_ref() != Some(&case.want.to_json()) {
+            mismatches.push(format!("{name}/{}: {engine} says {actual:?}, not {:?}", case.name, case.want.to_json()));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
-fn ask(policy: &Policy) -> impl FnMut(&Value) -> Option<Value> {
+fn raw_evaluator(policy: &Policy) -> impl FnMut(&Value) -> Option<Value> {
     let mut evaluator = Evaluator::new();
-    move |input| evaluator.answer(policy, input)
+    move |input| evaluator.evaluate_raw(policy, input)
 }
 
 #[test]
-fn every_engine_gives_the_answer_of_the_vectors() {
-    for world in worlds() {
-        let policies = compiled(&world);
+fn engines_match_decision_vectors() {
+    for suite in load_suites() {
+        let policies = compile(&suite);
         assert_eq!((policies.rego.engine_name(), policies.wasm.engine_name()), ("regorus", "opa-wasm"));
-        check(&world.name, "regorus", &world, ask(&policies.rego));
-        check(&world.name, "opa-wasm", &world, ask(&policies.wasm));
+        assert_cases(&suite.name, "regorus", &suite, raw_evaluator(&policies.rego));
+        assert_cases(&suite.name, "opa-wasm", &suite, raw_evaluator(&policies.wasm));
         for policy in [&policies.rego, &policies.wasm] {
-            assert!(policy.self_test().is_ok_and(|vectors| vectors > 0), "{}", world.name);
+            assert!(policy.self_test().is_ok_and(|vectors| vectors > 0), "{}", suite.name);
         }
     }
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn real_opa_gives_the_answer_of_the_vectors() {
-    let program = process::program();
-    for world in worlds() {
-        let policies = compiled(&world);
+fn opa_matches_decision_vectors() {
+    let program = process::find_opa();
+    for suite in load_suites() {
+        let policies = compile(&suite);
         let dir = tempfile::tempdir().expect("temp dir");
-        let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
         server.client().put_data("nova", &policies.data).expect("OPA takes the data");
-        let remote = policies.rego.with_engine(Remote::new(&server.socket));
+        let remote = policies.rego.with_engine(RemoteEngine::new(&server.socket));
         assert_eq!(remote.engine_name(), "opa-server");
-        check(&world.name, "OPA", &world, ask(&remote));
-        assert!(remote.self_test().is_ok(), "{}", world.name);
+        assert_cases(&suite.name, "OPA", &suite, raw_evaluator(&remote));
+        assert!(remote.self_test().is_ok(), "{}", suite.name);
     }
 }
 
 /// The rules that OPA itself finds at a place of the policy: `candidates` is a set of rules, the others are rules by rank.
-fn rules_at(server: &process::Server, place: &str, input: &Value) -> BTreeSet<String> {
-    let found: Option<Value> = server.client().ask_at(&format!("nova/authz/{place}"), input).expect("OPA answers");
+fn rules_at(server: &process::OpaServer, path: &str, input: &Value) -> BTreeSet<String> {
+    let result: Option<Value> = server.client().query_path(&format!("nova/authz/{path}"), input).expect("OPA answers");
     let id = |rule: &Value| rule["id"].as_str().expect("a rule has an id").to_owned();
-    match found {
+    match result {
         None => BTreeSet::new(),
         Some(Value::Array(rules)) => rules.iter().map(id).collect(),
         Some(Value::Object(rules)) => rules.values().map(id).collect(),
-        Some(other) => panic!("{place}: {other}"),
+        Some(other) => panic!("{path}: {other}"),
     }
 }
 
-fn explained(explanation: &Explanation, which: fn(&nova_engine::explain::Considered) -> bool) -> BTreeSet<String> {
-    explanation.rules.iter().filter(|rule| which(rule)).map(|rule| rule.rule.clone()).collect()
+fn explained_rules(explanation: &Explanation, predicate: fn(&nova_engine::explain::RuleEvaluation) -> bool) -> BTreeSet<String> {
+    explanation.rules.iter().filter(|rule| predicate(rule)).map(|rule| rule.rule.clone()).collect()
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn real_opa_agrees_with_every_explanation_in_the_vectors() {
-    let program = process::program();
+fn opa_agrees_with_explanations() {
+    let program = process::find_opa();
     let mut explanations = 0;
-    for world in worlds() {
-        let policies = compiled(&world);
+    for suite in load_suites() {
+        let policies = compile(&suite);
         let dir = tempfile::tempdir().expect("temp dir");
-        let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+        let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
         server.client().put_data("nova", &policies.data).expect("OPA takes the data");
-        let mut real = (policies.rego.with_engine(Remote::new(&server.socket)), Evaluator::new());
-        for case in &world.cases {
+        let mut opa = (policies.rego.with_engine(RemoteEngine::new(&server.socket)), Evaluator::new());
+        for case in &suite.cases {
             // Some vectors are what no supervisor would ever ask; those have no explanation.
             let Ok(input) = serde_json::from_value::<Input>(case.input.clone()) else { continue };
             let explanation = explain(&policies.rego, &input);
-            let shown = format!("{}/{}\n{explanation}", world.name, case.name);
-            assert_eq!(explanation.decision, real.1.decide(&real.0, &input), "{shown}");
-            let asked = serde_json::to_value(&input).expect("an input has a JSON form");
-            let candidates = rules_at(&server, "candidates", &asked);
-            assert_eq!(explained(&explanation, |rule| rule.candidate), candidates, "candidates of {shown}");
-            let told = explanation.rules.iter().all(|rule| rule.matches == rule.tests.iter().all(|test| test.ok));
-            assert!(told && (explanation.decision.allow || !explanation.hint.is_empty()), "{shown}");
+            let context = format!("{}/{}\n{explanation}", suite.name, case.name);
+            assert_eq!(explanation.decision, opa.1.decide(&opa.0, &input), "{context}");
+            let input_json = serde_json::to_value(&input).expect("an input has a JSON form");
+            let candidates = rules_at(&server, "candidates", &input_json);
+            assert_eq!(explained_rules(&explanation, |rule| rule.candidate), candidates, "candidates of {context}");
+            let consistent = explanation.rules.iter().all(|rule| rule.matches == rule.tests.iter().all(|test| test.ok));
+            assert!(consistent && (explanation.decision.allow || !explanation.hint.is_empty()), "{context}");
             explanations += 1;
-            let place = match case.input["phase"].as_str() {
+            let path = match case.input["phase"].as_str() {
                 Some("request") => "matched",
                 Some("opaque") => "opaque",
                 // Whichever rule of the pair can be used will do.
                 _ => continue,
             };
-            assert_eq!(explained(&explanation, |rule| rule.matches), rules_at(&server, place, &asked), "{shown}");
+            assert_eq!(explained_rules(&explanation, |rule| rule.matches), rules_at(&server, path, &input_json), "{context}");
         }
     }
     assert!(explanations > 500, "only {explanations}");

@@ -9,16 +9,16 @@ use nova_engine::explain::explain;
 use nova_engine::input::Input;
 
 use super::process;
-use super::process::client::Remote;
+use super::process::client::RemoteEngine;
 use super::random_inputs::input;
 use super::random_rules::{rules, workloads};
-use super::worlds::{REGO, World, data};
+use super::worlds::{REGO, TestPolicies, compile_node_data};
 
 /// Inputs that real OPA is asked.
-const INPUTS: usize = 10_000;
-const INPUTS_OF_ONE_SET: usize = 200;
+const INPUT_COUNT: usize = 10_000;
+const INPUTS_PER_RULE_SET: usize = 200;
 /// More than the whole takes on a slow machine; an OPA that hangs must not hang the tests.
-const AT_MOST: Duration = Duration::from_secs(300);
+const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// xorshift64*: the same inputs on every machine.
 pub(crate) struct Random(u64);
@@ -32,63 +32,63 @@ impl Random {
         usize::try_from(value).unwrap_or(0) % end
     }
 
-    pub(crate) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.below(all.len())]
+    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 
-    pub(crate) fn one_in(&mut self, many: usize) -> bool {
-        self.below(many) == 0
+    pub(crate) fn one_in(&mut self, n: usize) -> bool {
+        self.below(n) == 0
     }
 }
 
 /// Asks `inputs` inputs about random rule sets; `other` gets each set's data first and then answers each input.
-fn compare(mut other: impl FnMut(&World, &[Input]) -> Vec<Decision>, inputs: usize, seed: u64) {
+fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inputs: usize, seed: u64) {
     let mut random = Random(seed);
     let workloads = workloads();
     let start = Instant::now();
-    let (mut asked, mut allowed) = (0, 0);
-    while asked < inputs {
-        assert!(start.elapsed() < AT_MOST, "{asked} inputs after {AT_MOST:?}");
+    let (mut evaluated, mut allowed) = (0, 0);
+    while evaluated < inputs {
+        assert!(start.elapsed() < TEST_TIMEOUT, "{evaluated} inputs after {TEST_TIMEOUT:?}");
         let rules = rules(&mut random);
-        let world = World::new(data(&rules, &workloads, "node-1"));
-        let batch: Vec<Input> = (0..INPUTS_OF_ONE_SET).map(|_| input(&mut random)).collect();
+        let policies = TestPolicies::new(compile_node_data(&rules, &workloads, "node-1"));
+        let batch: Vec<Input> = (0..INPUTS_PER_RULE_SET).map(|_| input(&mut random)).collect();
         let (mut rego, mut wasm) = (Evaluator::new(), Evaluator::new());
-        for (input, other) in batch.iter().zip(other(&world, &batch)) {
-            let shown = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
-            let native = explain(&world.rego, input).decision;
-            assert_eq!(rego.decide(&world.rego, input), native, "regorus and judge: {}", shown());
-            assert_eq!(wasm.decide(&world.wasm, input), native, "opa-wasm and judge: {}", shown());
-            assert_eq!(other, native, "the other and judge: {}", shown());
-            allowed += usize::from(native.allow);
+        for (input, other) in batch.iter().zip(other(&policies, &batch)) {
+            let context = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
+            let reference = explain(&policies.rego, input).decision;
+            assert_eq!(rego.decide(&policies.rego, input), reference, "regorus and judge: {}", context());
+            assert_eq!(wasm.decide(&policies.wasm, input), reference, "opa-wasm and judge: {}", context());
+            assert_eq!(other, reference, "the other and judge: {}", context());
+            allowed += usize::from(reference.allow);
         }
-        asked += batch.len();
+        evaluated += batch.len();
     }
-    println!("{asked} inputs, {allowed} allowed, {:.0} s", start.elapsed().as_secs_f64());
+    println!("{evaluated} inputs, {allowed} allowed, {:.0} s", start.elapsed().as_secs_f64());
     assert!(
-        allowed * 33 > asked && allowed * 2 < asked,
-        "{allowed} of {asked} allowed: the generator asks the wrong things"
+        allowed * 33 > evaluated && allowed * 2 < evaluated,
+        "{allowed} of {evaluated} allowed: the generator asks the wrong things"
     );
 }
 
 #[test]
-fn the_engines_agree_on_random_rules_and_hostile_peers() {
-    let judge = |world: &World, batch: &[Input]| {
-        batch.iter().map(|input| explain(&world.wasm, input).decision).collect::<Vec<_>>()
+fn engines_agree_on_random_inputs() {
+    let reference = |policies: &TestPolicies, batch: &[Input]| {
+        batch.iter().map(|input| explain(&policies.wasm, input).decision).collect::<Vec<_>>()
     };
-    compare(judge, INPUTS, 0x6e6f_7661);
+    compare(reference, INPUT_COUNT, 0x6e6f_7661);
 }
 
 #[test]
 #[ignore = "interop: needs OPA"]
-fn real_opa_agrees_on_ten_thousand_random_inputs() {
-    let program = process::program();
+fn opa_agrees_on_random_inputs() {
+    let program = process::find_opa();
     let dir = tempfile::tempdir().expect("temp dir");
-    let server = process::Server::start(&program, dir.path(), &[REGO]).expect("OPA serves");
-    let real = |world: &World, batch: &[Input]| {
-        server.client().put_data("nova", &world.data).expect("OPA takes the data");
-        let remote = world.rego.with_engine(Remote::new(&server.socket));
+    let server = process::OpaServer::start(&program, dir.path(), &[REGO]).expect("OPA serves");
+    let opa = |policies: &TestPolicies, batch: &[Input]| {
+        server.client().put_data("nova", &policies.data).expect("OPA takes the data");
+        let remote = policies.rego.with_engine(RemoteEngine::new(&server.socket));
         let mut evaluator = Evaluator::new();
         batch.iter().map(|input| evaluator.decide(&remote, input)).collect::<Vec<_>>()
     };
-    compare(real, INPUTS, 0x6f70_6121);
+    compare(opa, INPUT_COUNT, 0x6f70_6121);
 }

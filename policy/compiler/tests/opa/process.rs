@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use self::client::OpaClient;
 
-const START: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Finds `opa` on `PATH`. Panics if it is missing.
-pub(crate) fn program() -> PathBuf {
+pub(crate) fn find_opa() -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|dir| dir.join("opa")).find(|file| file.is_file());
     found.expect("opa is not on PATH: run `cargo xtask test --ci`")
@@ -26,12 +26,12 @@ pub(crate) fn run(opa: &Path, dir: &Path, arguments: &[&str]) -> Result<String, 
 }
 
 /// A server on a Unix socket; it ends with this value.
-pub(crate) struct Server {
+pub(crate) struct OpaServer {
     child: Child,
     pub(crate) socket: PathBuf,
 }
 
-impl Server {
+impl OpaServer {
     /// Starts a server that loads what `arguments` say, and writes what it says into `opa.log`. `None` when it ends at
     /// once, as it does on a bundle it refuses.
     pub(crate) fn start(opa: &Path, dir: &Path, arguments: &[&str]) -> Option<Self> {
@@ -47,7 +47,7 @@ impl Server {
             .stderr(log)
             .spawn()
             .expect("opa starts");
-        let end = Instant::now() + START;
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             if OpaClient::connect(&socket).is_ok() {
                 return Some(Self { child, socket });
@@ -55,7 +55,7 @@ impl Server {
             if child.try_wait().expect("a child").is_some() {
                 return None;
             }
-            assert!(Instant::now() < end, "OPA does not listen after {START:?}");
+            assert!(Instant::now() < deadline, "OPA does not listen after {STARTUP_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -65,7 +65,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for OpaServer {
     fn drop(&mut self) {
         // It may have ended by itself; then there is nothing left to end.
         let _ = self.child.kill();

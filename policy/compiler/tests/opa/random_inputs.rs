@@ -40,15 +40,15 @@ const PEERS: [&str; 8] = [
     "spiffe://partner/a/b/c",
 ];
 const CAS: [&str; 4] = ["spiffe", "p", "q", "r"];
-const NAMES: [&str; 5] =
+const DNS_NAMES: [&str; 5] =
     ["one.partner.example", "two.partner.example", "partner.example", "evilpartner.example", "a.one.partner.example"];
 const COMMON_NAMES: [&str; 4] = ["Robot", "robot", "Robot 2", "one.partner.example"];
 const ISSUERS: [&str; 3] = ["i", "j", "k"];
 const SUBJECTS: [&str; 3] = ["s", "S", ""];
-const VALUES: [&str; 4] = ["a", "b", "c", "z"];
-const SOURCES: [&str; 6] = ["10.1.0.1", "10.1.0.2", "10.9.0.1", "11.0.0.1", "fd00::1", "::1"];
-const ASKED_METHODS: [&str; 6] = ["GET", "POST", "DELETE", "OPTIONS", "get", "*"];
-const ASKED_PATHS: [&str; 25] = [
+const CLAIM_VALUES: [&str; 4] = ["a", "b", "c", "z"];
+const SOURCE_IPS: [&str; 6] = ["10.1.0.1", "10.1.0.2", "10.9.0.1", "11.0.0.1", "fd00::1", "::1"];
+const REQUEST_METHODS: [&str; 6] = ["GET", "POST", "DELETE", "OPTIONS", "get", "*"];
+const REQUEST_PATHS: [&str; 25] = [
     "/",
     "/a",
     "/a/",
@@ -83,7 +83,7 @@ pub(crate) fn input(random: &mut Random) -> Input {
         0 => input["phase"] = "connect".into(),
         1 => input["phase"] = "opaque".into(),
         _ if input.get("icmp").is_some() => input["phase"] = "opaque".into(),
-        _ => request(random, &mut input),
+        _ => add_request_fields(random, &mut input),
     }
     if random.one_in(3) {
         input["can"] = random.pick(&[json!(["via"]), json!(["other"]), json!(["other", "via"])]).clone();
@@ -111,7 +111,7 @@ fn ingress(random: &mut Random) -> Value {
         "direction": "ingress",
         "target": random.pick(&["w0", "w1", "w2", "nobody"]),
         "port": random.pick(&["web", "web", "raw", "lb", "lb", "rpc", "api", "none"]),
-        "src_ip": random.pick(&SOURCES),
+        "src_ip": random.pick(&SOURCE_IPS),
     });
     if random.one_in(4) {
         return input;
@@ -122,7 +122,7 @@ fn ingress(random: &mut Random) -> Value {
         input["peer"] = Value::from(*random.pick(&PEERS));
     }
     if ca != "spiffe" && random.one_in(2) {
-        let names: Vec<&str> = (0..=random.below(2)).map(|_| *random.pick(&NAMES)).collect();
+        let names: Vec<&str> = (0..=random.below(2)).map(|_| *random.pick(&DNS_NAMES)).collect();
         input["peer_dns"] = names.into();
     }
     if ca != "spiffe" && random.one_in(2) {
@@ -131,15 +131,15 @@ fn ingress(random: &mut Random) -> Value {
     input
 }
 
-fn request(random: &mut Random, input: &mut Value) {
+fn add_request_fields(random: &mut Random, input: &mut Value) {
     input["phase"] = "request".into();
-    input["method"] = Value::from(*random.pick(&ASKED_METHODS));
-    input["path"] = Value::from(*random.pick(&ASKED_PATHS));
+    input["method"] = Value::from(*random.pick(&REQUEST_METHODS));
+    input["path"] = Value::from(*random.pick(&REQUEST_PATHS));
     if random.one_in(5) {
         input["upgrade"] = Value::from(*random.pick(&["websocket", "websocket", "h2c", ""]));
     }
     if input["direction"] == "ingress" && random.one_in(2) {
-        let values = |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&VALUES)).collect::<Vec<_>>();
+        let values = |random: &mut Random| (0..random.below(3)).map(|_| *random.pick(&CLAIM_VALUES)).collect::<Vec<_>>();
         let claims = json!({"role": values(random), "team": values(random)});
         input["jwt"] = json!({"issuer": random.pick(&ISSUERS), "subject": random.pick(&SUBJECTS), "claims": claims});
     }

@@ -18,11 +18,11 @@ endpoints:
 ";
 
 const PORTS: &str = "[{name: web, port: 443, mode: mtls, protocol: http}, {name: raw, port: 9000, mode: mtls}, {name: lb, port: 8080, mode: tls, protocol: http}, {name: rpc, port: 50051, mode: mtls, protocol: grpc}, {name: api, port: 8443, mode: tls, protocol: grpc}]";
-const OWN: [&str; 5] =
+const WORKLOAD_SELECTORS: [&str; 5] =
     ["workload: w0", "workload: w1", "workload: w2", "labels: {parity: even}", "labels: {parity: odd}"];
 /// What may stand beside a caller as one more condition.
-const PLACES: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
-const OUTSIDE: [&str; 18] = [
+const SOURCE_CIDRS: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
+const EXTERNAL_DESTINATIONS: [&str; 18] = [
     "external: api.example.com, port: 443",
     "external: '*.example.com', port: 443",
     "external: '*.api.example.com', port: 443",
@@ -47,7 +47,7 @@ const VIA: &str = "external: a.via.example.com, port: 443, via: corp";
 /// A host that gRPC is spoken with; `grpc` and `http` do not go together there.
 const RPC: &str = "external: rpc.example.com, port: 443";
 /// Callers from outside, each with the port they may come to.
-const CALLERS: [(&str, &str); 19] = [
+const EXTERNAL_CALLERS: [(&str, &str); 19] = [
     ("external_ca: p, uri: 'spiffe://partner/*'", "web"),
     ("external_ca: p, uri: 'spiffe://partner/a/*'", "web"),
     ("external_ca: p, uri: spiffe://partner/a/b", "raw"),
@@ -89,7 +89,7 @@ const PATHS: [&str; 11] = [
 ];
 
 /// Whether paths match that servers read in two ways, and may be named.
-const SLASHES: [&str; 7] = [
+const PATH_OPTIONS: [&str; 7] = [
     "",
     "encoded_slash: false",
     "encoded_slash: true",
@@ -106,33 +106,33 @@ pub(crate) fn rules(random: &mut Random) -> String {
         let (from, to, port) = match random.below(3) {
             0 => {
                 let port = *random.pick(&["web", "raw", "rpc"]);
-                let from = format!("{}{}", random.pick(&OWN), random.pick(&PLACES));
-                (from, format!("{}, port: {port}", random.pick(&OWN)), port)
+                let from = format!("{}{}", random.pick(&WORKLOAD_SELECTORS), random.pick(&SOURCE_CIDRS));
+                (from, format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
             }
-            1 => ((*random.pick(&OWN)).to_owned(), (*random.pick(&OUTSIDE)).to_owned(), ""),
+            1 => ((*random.pick(&WORKLOAD_SELECTORS)).to_owned(), (*random.pick(&EXTERNAL_DESTINATIONS)).to_owned(), ""),
             _ => {
-                let (from, port) = *random.pick(&CALLERS);
-                (from.to_owned(), format!("{}, port: {port}", random.pick(&OWN)), port)
+                let (from, port) = *random.pick(&EXTERNAL_CALLERS);
+                (from.to_owned(), format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
             }
         };
-        let asked = requests(random, &to, port);
+        let conditions = protocol_conditions(random, &to, port);
         let audit = random.one_in(3);
-        let _ = writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{asked}, audit: {audit}}}");
+        let _ = writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}");
     }
     text
 }
 
 /// What a rule says about requests, where anything may be said.
-fn requests(random: &mut Random, to: &str, port: &str) -> String {
+fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
     if to.contains("icmp") {
         return ", icmp: {types: [echo], rate_per_s: 5}".to_owned();
     }
     if to == RPC || (matches!(port, "rpc" | "api") && random.one_in(2)) {
         return format!(", grpc: {{{}}}", random.pick(&GRPC));
     }
-    let (methods, paths, slash) = (*random.pick(&METHODS), *random.pick(&PATHS), *random.pick(&SLASHES));
-    let paths = if slash.contains("paths") { "" } else { paths };
-    let parts: Vec<&str> = [methods, paths, slash].into_iter().filter(|part| !part.is_empty()).collect();
+    let (methods, paths, path_options) = (*random.pick(&METHODS), *random.pick(&PATHS), *random.pick(&PATH_OPTIONS));
+    let paths = if path_options.contains("paths") { "" } else { paths };
+    let parts: Vec<&str> = [methods, paths, path_options].into_iter().filter(|part| !part.is_empty()).collect();
     if port == "raw" || parts.is_empty() || random.one_in(3) {
         return String::new();
     }

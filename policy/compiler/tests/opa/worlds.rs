@@ -4,16 +4,16 @@ use nova_bundle::{Claims, KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_engine::data::NodeData;
 use nova_engine::engine::Policy;
 use nova_engine::verify;
-use nova_policy::compile::{Options, SourceText, compile_texts};
-use nova_policy::publish::{Evaluation, Publish, bundle_for};
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine};
 
 pub(crate) const NOW: u64 = 1_800_000_000;
 pub(crate) const REGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rego/authz.rego");
 
 /// Compiles for a node; every PEM file is the test CA.
-pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> NodeData {
+pub(crate) fn compile_node_data(rules: &str, workloads: &str, node: &str) -> NodeData {
     let load = |_: &str| Ok(include_bytes!("../data/partner-ca.pem").to_vec());
-    let options = Options { node: node.to_owned(), lab: false };
+    let options = CompileOptions { node: node.to_owned(), lab: false };
     let source = |file, text| SourceText { file, text };
     match compile_texts(source("rules.yaml", rules), source("endpoints.yaml", workloads), &options, &load) {
         Ok(data) => data,
@@ -22,17 +22,17 @@ pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> NodeData {
 }
 
 /// One set of rules on both engines.
-pub(crate) struct World {
+pub(crate) struct TestPolicies {
     pub(crate) data: NodeData,
     pub(crate) rego: Policy,
     pub(crate) wasm: Policy,
 }
 
-impl World {
+impl TestPolicies {
     pub(crate) fn new(data: NodeData) -> Self {
         let signer = Signer::new();
-        let rego = signer.policy(&data, Evaluation::Rego);
-        let wasm = signer.policy(&data, Evaluation::Wasm);
+        let rego = signer.policy(&data, EngineKind::Rego);
+        let wasm = signer.policy(&data, EngineKind::Wasm);
         Self { data, rego, wasm }
     }
 }
@@ -45,26 +45,26 @@ pub(crate) struct Signer {
 
 impl Signer {
     pub(crate) fn new() -> Self {
-        Self::of(&KeyPair::eddsa().expect("a key"), "k")
+        Self::from_key_pair(&KeyPair::eddsa().expect("a key"), "k")
     }
 
-    pub(crate) fn of(pair: &KeyPair, id: &str) -> Self {
+    pub(crate) fn from_key_pair(pair: &KeyPair, id: &str) -> Self {
         let mut keys = VerifyKeys::default();
         keys.insert(id, pair.algorithm, &pair.public_pem);
         Self { key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys }
     }
 
-    pub(crate) fn bundle(&self, data: &NodeData, evaluation: Evaluation) -> Vec<u8> {
-        let how = Publish { key: &self.key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
-        bundle_for(data, evaluation, &how).expect("a bundle")
+    pub(crate) fn bundle(&self, data: &NodeData, engine_kind: EngineKind) -> Vec<u8> {
+        let publish_options = PublishOptions { key: &self.key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
+        build_bundle_with_engine(data, engine_kind, &publish_options).expect("a bundle")
     }
 
-    pub(crate) fn policy(&self, data: &NodeData, evaluation: Evaluation) -> Policy {
-        self.load(&self.bundle(data, evaluation), &data.node).expect("it loads")
+    pub(crate) fn policy(&self, data: &NodeData, engine_kind: EngineKind) -> Policy {
+        self.load(&self.bundle(data, engine_kind), &data.node).expect("it loads")
     }
 
     pub(crate) fn load(&self, bundle: &[u8], scope: &str) -> Result<Policy, nova_engine::engine::LoadError> {
-        Policy::load(verify(bundle, &options(&self.keys, scope)).expect("it verifies"))
+        Policy::load(verify(bundle, &verify_options(&self.keys, scope)).expect("it verifies"))
     }
 
     /// A bundle of any files.
@@ -74,6 +74,6 @@ impl Signer {
     }
 }
 
-pub(crate) fn options<'a>(keys: &'a VerifyKeys, scope: &'a str) -> VerifyOptions<'a> {
+pub(crate) fn verify_options<'a>(keys: &'a VerifyKeys, scope: &'a str) -> VerifyOptions<'a> {
     VerifyOptions { keys, key_id: None, scope, now: NOW, stale_grace: 0, newer_than: None }
 }

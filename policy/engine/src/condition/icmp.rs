@@ -4,7 +4,7 @@ use nova_model::yaml::{Map, Reader};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{About, Block, Callee, Condition, Key, RuleEntry, Test, Words, has, joined, words};
+use super::{ConditionScope, Block, DestinationKind, Condition, Key, RuleEntry, Check, StringSet, set_contains, join, parse_string_set};
 use crate::input::Input;
 
 const MAX_TYPES: usize = 256;
@@ -26,7 +26,7 @@ const KEYS: [Key; 1] = [Key {
 #[serde(deny_unknown_fields)]
 pub struct IcmpEntry {
     /// Types, by name.
-    pub types: Words,
+    pub types: StringSet,
     /// Messages per second and workload.
     pub rate_per_s: u32,
 }
@@ -41,40 +41,40 @@ impl Condition for Icmp {
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         let Some(node) = map.get("icmp") else { return Some(()) };
         let map = reader.map(node, "icmp", &["types", "rate_per_s"])?;
-        let types = reader.need(&map, "types", "[echo]")?;
-        let known = |text: &str| if text == "echo" { Ok(()) } else { Err("no such type") };
-        let types = words(reader, types, ("types", MAX_TYPES), "only echo is carried: write [echo]", known)?;
-        let rate = reader.need(&map, "rate_per_s", "5")?;
+        let types = reader.require(&map, "types", "[echo]")?;
+        let validate_type = |text: &str| if text == "echo" { Ok(()) } else { Err("no such type") };
+        let types = parse_string_set(reader, types, ("types", MAX_TYPES), "only echo is carried: write [echo]", validate_type)?;
+        let rate = reader.require(&map, "rate_per_s", "5")?;
         let rate_per_s = u32::try_from(reader.number(rate, "rate_per_s", 1..=MAX_RATE)?).ok()?;
         rule.icmp = Some(IcmpEntry { types, rate_per_s });
         Some(())
     }
 
-    fn misplaced(&self, rule: &RuleEntry, to: Callee) -> Option<(String, &'static str)> {
+    fn validate(&self, rule: &RuleEntry, to: DestinationKind) -> Option<(String, &'static str)> {
         let (message, remedy) = match (to, &rule.icmp) {
-            (Callee::Pinged, None) => {
+            (DestinationKind::Icmp, None) => {
                 ("protocol icmp needs an icmp block", "add `icmp: { types: [echo], rate_per_s: 5 }`")
             }
-            (Callee::Pinged, Some(_)) if !rule.l4 => ("ICMP carries no requests", "remove http or grpc"),
-            (Callee::Pinged, Some(_)) | (_, None) => return None,
+            (DestinationKind::Icmp, Some(_)) if !rule.l4 => ("ICMP carries no requests", "remove http or grpc"),
+            (DestinationKind::Icmp, Some(_)) | (_, None) => return None,
             (_, Some(_)) => ("an icmp block needs `to: { cidr, protocol: icmp }`", "write it so, or remove the block"),
         };
         Some((message.to_owned(), remedy))
     }
 
-    fn about(&self) -> About {
-        About::Pair
+    fn scope(&self) -> ConditionScope {
+        ConditionScope::Pair
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        let Some(wanted) = &rule.icmp else { return true };
-        input.icmp().is_some_and(|kind| has(&wanted.types, kind))
+        let Some(allowed) = &rule.icmp else { return true };
+        input.icmp().is_some_and(|kind| set_contains(&allowed.types, kind))
     }
 
-    fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test> {
-        let test = |wanted: &IcmpEntry| {
-            Test::new("icmp", joined(wanted.types.keys(), ", "), input.icmp(), self.holds(rule, input))
+    fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        let check = |allowed: &IcmpEntry| {
+            Check::new("icmp", join(allowed.types.keys(), ", "), input.icmp(), self.holds(rule, input))
         };
-        rule.icmp.as_ref().map(test).into_iter().collect()
+        rule.icmp.as_ref().map(check).into_iter().collect()
     }
 }

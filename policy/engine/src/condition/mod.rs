@@ -42,7 +42,7 @@ pub const ALL: [&dyn Condition; 7] = [
     &methods::Methods,
     &paths::Paths,
     &upgrade::Upgrade,
-    &needs::Needs,
+    &needs::RequiredFeatures,
 ];
 
 /// One rule as the engines read it.
@@ -58,10 +58,10 @@ pub struct RuleEntry {
     pub l4: bool,
     /// Methods, or `*`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub methods: Words,
+    pub methods: StringSet,
     /// Exact paths.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub exact: Words,
+    pub exact: StringSet,
     /// Path prefixes, each ends in `/`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prefix: Vec<String>,
@@ -97,7 +97,7 @@ pub struct RuleEntry {
     pub jwt: Option<TokenEntry>,
     /// Protocols a request may change to.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub upgrade: Words,
+    pub upgrade: StringSet,
     /// What may be sent by ICMP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,
@@ -107,7 +107,7 @@ pub struct RuleEntry {
 }
 
 /// A set of words as Rego looks things up: each is `true`.
-pub type Words = BTreeMap<String, bool>;
+pub type StringSet = BTreeMap<String, bool>;
 
 /// Everything about one condition.
 pub trait Condition: Sync {
@@ -123,21 +123,21 @@ pub trait Condition: Sync {
     }
 
     /// Why it cannot stand in such a rule, and the remedy.
-    fn misplaced(&self, _rule: &RuleEntry, _to: Callee) -> Option<(String, &'static str)> {
+    fn validate(&self, _rule: &RuleEntry, _to: DestinationKind) -> Option<(String, &'static str)> {
         None
     }
 
     /// What it asks about.
-    fn about(&self) -> About;
+    fn scope(&self) -> ConditionScope;
 
     /// Whether it lets the input through; a rule without the condition lets everything through.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool;
 
     /// The same for people; nothing when it asks nothing of this input.
-    fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test>;
+    fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check>;
 
     /// The reason of a denial when none of the rules of a pair accepts the input, if the condition has one of its own.
-    fn refusal(&self, _rules: &[&RuleEntry], _input: &Input) -> Option<DecisionReason> {
+    fn denial_reason(&self, _rules: &[&RuleEntry], _input: &Input) -> Option<DecisionReason> {
         None
     }
 
@@ -147,23 +147,23 @@ pub trait Condition: Sync {
     }
 
     /// Its members of the compiled data that a review knows how to compare; a change of any other one is a risk.
-    fn members(&self) -> &'static [Member] {
+    fn fields(&self) -> &'static [ReviewField] {
         &[]
     }
 
     /// Whether one value of its member, in JSON, lets through all that another one does. Sets of words contain each other.
     fn covers(&self, own: &str, other: &str) -> bool {
-        let read = |text| serde_json::from_str::<Words>(text).ok();
-        read(own).zip(read(other)).is_some_and(|(own, other)| other.keys().all(|word| has(&own, word)))
+        let read = |text| serde_json::from_str::<StringSet>(text).ok();
+        read(own).zip(read(other)).is_some_and(|(own, other)| other.keys().all(|value| set_contains(&own, value)))
     }
 
     /// The input, changed so that it lets it through.
-    fn inside(&self, _rule: &RuleEntry, input: Input) -> Input {
+    fn satisfy(&self, _rule: &RuleEntry, input: Input) -> Input {
         input
     }
 
     /// Inputs that differ from one inside in what this condition asks about.
-    fn outside(&self, _rule: &RuleEntry, _inside: &Input) -> Vec<Input> {
+    fn variations(&self, _rule: &RuleEntry, _matching: &Input) -> Vec<Input> {
         Vec::new()
     }
 
@@ -193,16 +193,16 @@ pub struct Key {
 
 /// Who is called, as far as conditions care.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Callee {
+pub enum DestinationKind {
     Workload,
-    Outside,
+    External,
     /// Addresses that are pinged.
-    Pinged,
+    Icmp,
 }
 
 /// What a condition asks about, which says what it means that it does not hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum About {
+pub enum ConditionScope {
     /// The pair: the rule is none of this pair.
     Pair,
     /// The request: the rule does not match it. Connections and opaque bytes are not asked.
@@ -212,16 +212,16 @@ pub enum About {
 }
 
 /// A member of [`RuleEntry`] as a review compares it.
-pub struct Member {
+pub struct ReviewField {
     pub name: &'static str,
-    pub effect: Effect,
+    pub effect: FieldEffect,
     /// The risk that it is when the rule grants more because of it.
     pub risk: Kind,
 }
 
 /// What a member does to what its rule grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum FieldEffect {
     /// The rule grants less with it.
     Narrows,
     /// The rule grants more with it than methods and paths.
@@ -230,7 +230,7 @@ pub enum Effect {
 
 /// One test of one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Test {
+pub struct Check {
     /// What is compared.
     pub test: &'static str,
     /// What the rule wants.
@@ -241,7 +241,7 @@ pub struct Test {
     pub ok: bool,
 }
 
-impl Test {
+impl Check {
     pub fn new(test: &'static str, wanted: impl Into<String>, got: Option<&str>, ok: bool) -> Self {
         Self { test, wanted: wanted.into(), got: got.unwrap_or("(none)").to_owned(), ok }
     }
@@ -254,14 +254,14 @@ impl Block {
     }
 
     /// The block as a map; `own` are its keys that belong to no condition.
-    pub fn map<'n>(self, reader: &mut Reader<'_>, node: &'n Node, own: &[&'static str]) -> Option<Map<'n>> {
-        let what = match self {
+    pub fn map<'n>(self, reader: &mut Reader<'_>, node: &'n Node, base_keys: &[&'static str]) -> Option<Map<'n>> {
+        let label = match self {
             Self::Rule => "the rule",
             Self::From => "from",
             Self::Http => "http",
         };
-        let keys: Vec<&str> = own.iter().copied().chain(self.keys().map(|key| key.name)).collect();
-        reader.map(node, what, &keys)
+        let keys: Vec<&str> = base_keys.iter().copied().chain(self.keys().map(|key| key.name)).collect();
+        reader.map(node, label, &keys)
     }
 
     /// Reads the conditions in this block. `None` when one cannot be read.
@@ -272,53 +272,53 @@ impl Block {
 }
 
 /// Whether all conditions about this hold.
-pub fn hold(about: About, rule: &RuleEntry, input: &Input) -> bool {
-    ALL.iter().filter(|condition| condition.about() == about).all(|condition| condition.holds(rule, input))
+pub fn all_hold(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> bool {
+    ALL.iter().filter(|condition| condition.scope() == scope).all(|condition| condition.holds(rule, input))
 }
 
 /// What all conditions about this ask, for people.
-pub fn tests(about: About, rule: &RuleEntry, input: &Input) -> impl Iterator<Item = Test> {
-    ALL.iter().filter(move |condition| condition.about() == about).flat_map(|condition| condition.tests(rule, input))
+pub fn checks(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> impl Iterator<Item = Check> {
+    ALL.iter().filter(move |condition| condition.scope() == scope).flat_map(|condition| condition.checks(rule, input))
 }
 
 /// The condition of a member of the compiled data.
-pub fn of_member(name: &str) -> Option<(&'static dyn Condition, &'static Member)> {
-    let of = |condition: &&'static dyn Condition| {
-        Some((*condition, condition.members().iter().find(|member| member.name == name)?))
+pub fn find_field(name: &str) -> Option<(&'static dyn Condition, &'static ReviewField)> {
+    let lookup = |condition: &&'static dyn Condition| {
+        Some((*condition, condition.fields().iter().find(|field| field.name == name)?))
     };
-    ALL.iter().find_map(of)
+    ALL.iter().find_map(lookup)
 }
 
 /// A documentation address that no rule names.
-pub const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+pub const UNMATCHED_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// A list of words that is not empty; `None` when one of them is wrong.
-pub fn words(
+pub fn parse_string_set(
     reader: &mut Reader<'_>,
     node: &Node,
-    (what, max): (&str, usize),
+    (label, max): (&str, usize),
     remedy: &str,
     parse: fn(&str) -> Result<(), &'static str>,
-) -> Option<Words> {
-    let mut all = Words::new();
-    let mut good = true;
-    for node in reader.list(node, what, max) {
-        match reader.parsed(node, what, remedy, |text| parse(text).map(|()| text.to_owned())) {
-            Some(word) => _ = all.insert(word, true),
-            None => good = false,
+) -> Option<StringSet> {
+    let mut set = StringSet::new();
+    let mut valid = true;
+    for node in reader.list(node, label, max) {
+        match reader.parse_with(node, label, remedy, |text| parse(text).map(|()| text.to_owned())) {
+            Some(value) => _ = set.insert(value, true),
+            None => valid = false,
         }
     }
     if node.value.is_empty_list() {
-        reader.fail(node.at, format!("{what} is empty: the rule allows nothing"), remedy);
+        reader.fail(node.position, format!("{label} is empty: the rule allows nothing"), remedy);
     }
-    (good && !all.is_empty()).then_some(all)
+    (valid && !set.is_empty()).then_some(set)
 }
 
 /// Whether the word is in the set.
-fn has(words: &Words, word: &str) -> bool {
-    words.get(word).copied().unwrap_or(false)
+fn set_contains(set: &StringSet, value: &str) -> bool {
+    set.get(value).copied().unwrap_or(false)
 }
 
-fn joined<T: Display>(all: impl IntoIterator<Item = T>, between: &str) -> String {
-    all.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(between)
+fn join<T: Display>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }

@@ -3,7 +3,7 @@
 use nova_model::yaml::{Map, Node, Reader};
 use serde_json::json;
 
-use super::{About, Block, Callee, Condition, Effect, Key, Member, RuleEntry, Test, has};
+use super::{ConditionScope, Block, DestinationKind, Condition, FieldEffect, Key, ReviewField, RuleEntry, Check, set_contains};
 use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
@@ -17,19 +17,19 @@ const KEYS: [Key; 5] = [
     Key {
         name: "paths",
         schema: || {
-            let about = "/exact/path, /prefix/** or /a/*/b in canonical spelling; %2F only with encoded_slash.";
-            let path = json!({"type": "string", "description": about});
+            let description = "/exact/path, /prefix/** or /a/*/b in canonical spelling; %2F only with encoded_slash.";
+            let path = json!({"type": "string", "description": description});
             json!({"type": "array", "minItems": 1, "maxItems": MAX_PATHS, "items": path})
         },
     },
     Key {
         name: "encoded_slash",
-        schema: || flag("Paths with %2F match too. It stays escaped and is a part of its segment."),
+        schema: || flag_schema("Paths with %2F match too. It stays escaped and is a part of its segment."),
     },
     Key {
         name: "encoded_percent",
         schema: || {
-            flag(
+            flag_schema(
                 "Paths with %25 before two hex digits match too, if they also match decoded once more. They are sent unchanged.",
             )
         },
@@ -37,21 +37,21 @@ const KEYS: [Key; 5] = [
     Key {
         name: "empty_segments",
         schema: || {
-            flag("Paths with // match too, if they also match with the slashes merged. They are sent unchanged.")
+            flag_schema("Paths with // match too, if they also match with the slashes merged. They are sent unchanged.")
         },
     },
     Key {
         name: "literal_paths",
         schema: || {
-            flag(
+            flag_schema(
                 "For object stores: paths are matched and sent as they are, even with dot segments. Implies the other three.",
             )
         },
     },
 ];
 
-fn flag(about: &str) -> serde_json::Value {
-    json!({"type": "boolean", "description": about})
+fn flag_schema(description: &str) -> serde_json::Value {
+    json!({"type": "boolean", "description": description})
 }
 
 pub(super) struct Paths;
@@ -62,87 +62,87 @@ impl Condition for Paths {
     }
 
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
-        let mut good = true;
+        let mut valid = true;
         let flags =
             [&mut rule.literal_paths, &mut rule.encoded_slash, &mut rule.encoded_percent, &mut rule.empty_segments];
         for (ambiguity, flag) in Ambiguity::ALL.into_iter().zip(flags) {
             if let Some(node) = map.get(ambiguity.option()) {
-                let read = reader.flag(node, ambiguity.option());
-                good &= read.is_some();
-                *flag = read.unwrap_or(false);
+                let parsed = reader.flag(node, ambiguity.option());
+                valid &= parsed.is_some();
+                *flag = parsed.unwrap_or(false);
             }
         }
         if rule.literal_paths {
             (rule.encoded_slash, rule.encoded_percent, rule.empty_segments) = (true, true, true);
         }
         // Whether the rule takes an escaped slash is not known when it says nothing that can be read: no mistake of the paths.
-        let encoded_slash = rule.encoded_slash || !good;
+        let encoded_slash = rule.encoded_slash || !valid;
         match map.get("paths") {
-            Some(list) => good &= paths(reader, list, encoded_slash, rule),
+            Some(list) => valid &= read_paths(reader, list, encoded_slash, rule),
             None => rule.prefix.push("/".to_owned()),
         }
-        good.then_some(())
+        valid.then_some(())
     }
 
-    fn misplaced(&self, rule: &RuleEntry, to: Callee) -> Option<(String, &'static str)> {
+    fn validate(&self, rule: &RuleEntry, to: DestinationKind) -> Option<(String, &'static str)> {
         let message = "literal_paths applies only to destinations outside the mesh";
-        (rule.literal_paths && to == Callee::Workload).then(|| (message.to_owned(), "remove it"))
+        (rule.literal_paths && to == DestinationKind::Workload).then(|| (message.to_owned(), "remove it"))
     }
 
-    fn about(&self) -> About {
-        About::Request
+    fn scope(&self) -> ConditionScope {
+        ConditionScope::Request
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        input.path().is_none_or(|path| rule.accepts(path))
-            && rule.path_ok(input.path())
-            && input.other_readings().all(|path| rule.path_ok(Some(path)))
+        input.path().is_none_or(|path| rule.allows_ambiguities_in(path))
+            && rule.matches_path(input.path())
+            && input.alternate_paths().all(|path| rule.matches_path(Some(path)))
     }
 
-    fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test> {
-        let read = [("path", input.path())].into_iter();
-        let read = read.chain(input.other_readings().map(|path| ("path_as_read", Some(path)))).filter(|_| !rule.l4);
-        let read = read.map(|(test, path)| Test::new(test, rule.paths_text(), path, rule.path_ok(path)));
-        let accepted = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
-            let (option, ok) = (ambiguity.option(), rule.takes(ambiguity));
-            Test::new(option, format!("a rule with {option}: true"), Some(&format!("{option}: {ok}")), ok)
+    fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        let paths = [("path", input.path())].into_iter();
+        let paths = paths.chain(input.alternate_paths().map(|path| ("path_as_read", Some(path)))).filter(|_| !rule.l4);
+        let path_checks = paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
+        let ambiguity_checks = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
+            let (option, ok) = (ambiguity.option(), rule.allows_ambiguity(ambiguity));
+            Check::new(option, format!("a rule with {option}: true"), Some(&format!("{option}: {ok}")), ok)
         });
-        read.chain(accepted).collect()
+        path_checks.chain(ambiguity_checks).collect()
     }
 
     /// What the path has that no rule takes, or else that no rule takes all of. Nothing else is asked about such a path.
-    fn refusal(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
+    fn denial_reason(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
         let path = input.path()?;
-        if rules.iter().any(|rule| rule.accepts(path)) {
+        if rules.iter().any(|rule| rule.allows_ambiguities_in(path)) {
             return None;
         }
-        let is_taken = |ambiguity: &Ambiguity| rules.iter().any(|rule| rule.takes(*ambiguity));
-        let untaken = Ambiguity::all_in(path).find(|ambiguity| !is_taken(ambiguity));
-        untaken.or_else(|| Ambiguity::all_in(path).next()).map(Into::into)
+        let is_allowed = |ambiguity: &Ambiguity| rules.iter().any(|rule| rule.allows_ambiguity(*ambiguity));
+        let disallowed = Ambiguity::all_in(path).find(|ambiguity| !is_allowed(ambiguity));
+        disallowed.or_else(|| Ambiguity::all_in(path).next()).map(Into::into)
     }
 
-    fn members(&self) -> &'static [Member] {
+    fn fields(&self) -> &'static [ReviewField] {
         &[
-            Member { name: "encoded_slash", effect: Effect::Widens, risk: Kind::EncodedSlashAdded },
-            Member { name: "encoded_percent", effect: Effect::Widens, risk: Kind::EncodedPercentAdded },
-            Member { name: "empty_segments", effect: Effect::Widens, risk: Kind::EmptySegmentsAdded },
-            Member { name: "literal_paths", effect: Effect::Widens, risk: Kind::LiteralPathsAdded },
+            ReviewField { name: "encoded_slash", effect: FieldEffect::Widens, risk: Kind::EncodedSlashAdded },
+            ReviewField { name: "encoded_percent", effect: FieldEffect::Widens, risk: Kind::EncodedPercentAdded },
+            ReviewField { name: "empty_segments", effect: FieldEffect::Widens, risk: Kind::EmptySegmentsAdded },
+            ReviewField { name: "literal_paths", effect: FieldEffect::Widens, risk: Kind::LiteralPathsAdded },
         ]
     }
 
-    fn inside(&self, rule: &RuleEntry, input: Input) -> Input {
-        match sample(rule, SAMPLE) {
+    fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {
+        match sample(rule, SAMPLE_SEGMENT) {
             Some(path) => input.with_path(&path),
             None => input,
         }
     }
 
     /// Nodes of an earlier version read no input with paths of two readings, nor any rule that accepts one.
-    fn outside(&self, rule: &RuleEntry, inside: &Input) -> Vec<Input> {
-        let accepted = AMBIGUOUS.into_iter().filter(|(ambiguity, _)| rule.takes(*ambiguity));
+    fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
+        let accepted = AMBIGUOUS_SEGMENTS.into_iter().filter(|(ambiguity, _)| rule.allows_ambiguity(*ambiguity));
         let accepted = accepted.filter_map(|(_, text)| sample(rule, text));
-        let elsewhere = CanonicalPath::parse(b"/no/rule/names/this;x").ok();
-        accepted.chain(elsewhere).map(|path| inside.clone().with_path(&path)).collect()
+        let unmatched = CanonicalPath::parse(b"/no/rule/names/this;x").ok();
+        accepted.chain(unmatched).map(|path| matching.clone().with_path(&path)).collect()
     }
 
     fn examples(&self) -> &'static [&'static str] {
@@ -181,7 +181,7 @@ impl RuleEntry {
     }
 
     /// Whether the rule says that it takes paths with this.
-    fn takes(&self, ambiguity: Ambiguity) -> bool {
+    fn allows_ambiguity(&self, ambiguity: Ambiguity) -> bool {
         match ambiguity {
             Ambiguity::Literal => self.literal_paths,
             Ambiguity::EscapedSlash => self.encoded_slash,
@@ -191,14 +191,14 @@ impl RuleEntry {
     }
 
     /// Whether the rule takes all in the path that servers read in two ways; rules without an `http` block take nothing of it.
-    fn accepts(&self, path: &str) -> bool {
-        Ambiguity::all_in(path).all(|ambiguity| self.takes(ambiguity))
+    fn allows_ambiguities_in(&self, path: &str) -> bool {
+        Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity))
     }
 
     /// Whether the path is covered, but for [`RuleEntry::accepts`]; rules without an `http` block cover every path.
-    fn path_ok(&self, path: Option<&str>) -> bool {
+    fn matches_path(&self, path: Option<&str>) -> bool {
         let covered = |path: &str| {
-            has(&self.exact, path)
+            set_contains(&self.exact, path)
                 || self.prefix.iter().any(|prefix| path.starts_with(prefix.as_str()))
                 || self.segs.iter().any(|pattern| segments_match(pattern, path, false))
                 || self.segs_prefix.iter().any(|pattern| segments_match(pattern, path, true))
@@ -207,40 +207,40 @@ impl RuleEntry {
     }
 
     /// The paths as they would be written in a rule.
-    fn paths_text(&self) -> String {
-        let mut all: Vec<String> = self.exact.keys().cloned().collect();
-        all.extend(self.prefix.iter().map(|prefix| format!("{prefix}**")));
-        all.extend(self.segs.iter().map(|pattern| format!("/{}", pattern.join("/"))));
-        all.extend(self.segs_prefix.iter().map(|pattern| format!("/{}/**", pattern.join("/"))));
-        all.join(", ")
+    fn format_paths(&self) -> String {
+        let mut patterns: Vec<String> = self.exact.keys().cloned().collect();
+        patterns.extend(self.prefix.iter().map(|prefix| format!("{prefix}**")));
+        patterns.extend(self.segs.iter().map(|pattern| format!("/{}", pattern.join("/"))));
+        patterns.extend(self.segs_prefix.iter().map(|pattern| format!("/{}/**", pattern.join("/"))));
+        patterns.join(", ")
     }
 }
 
 /// Adds the paths of a list; false when one of them is wrong.
-fn paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &mut RuleEntry) -> bool {
-    let mut good = !list.value.is_empty_list();
-    if !good {
-        reader.fail(list.at, "paths is empty: the rule allows nothing", "list paths, or leave it out for all");
+fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &mut RuleEntry) -> bool {
+    let mut valid = !list.value.is_empty_list();
+    if !valid {
+        reader.fail(list.position, "paths is empty: the rule allows nothing", "list paths, or leave it out for all");
     }
     let nodes = reader.list(list, "paths", MAX_PATHS);
     for node in nodes {
         let remedy = "write /exact/path, /prefix/** or /a/*/b in canonical spelling";
-        match reader.parsed(node, "path", remedy, PathPattern::parse) {
+        match reader.parse_with(node, "path", remedy, PathPattern::parse) {
             Some(path) if path.has_escaped_slash() && !encoded_slash => {
                 let remedy = "add `encoded_slash: true` beside paths, or write the path without %2F";
-                reader.fail(node.at, "path: no request with %2F in its path matches this rule", remedy);
-                good = false;
+                reader.fail(node.position, "path: no request with %2F in its path matches this rule", remedy);
+                valid = false;
             }
             Some(path) => rule.add_path(path),
-            None => good = false,
+            None => valid = false,
         }
     }
-    good && !nodes.is_empty()
+    valid && !nodes.is_empty()
 }
 
 /// A segment that no rule names, and the same with what servers read in two ways.
-const SAMPLE: &str = "sample";
-const AMBIGUOUS: [(Ambiguity, &str); 4] = [
+const SAMPLE_SEGMENT: &str = "sample";
+const AMBIGUOUS_SEGMENTS: [(Ambiguity, &str); 4] = [
     (Ambiguity::Literal, "sample%5Csample"),
     (Ambiguity::EscapedSlash, "sample%2Fsample"),
     (Ambiguity::EscapedPercent, "sample%253Asample"),

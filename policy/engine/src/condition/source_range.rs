@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
-use super::{About, Block, Callee, Condition, ELSEWHERE, Effect, Key, Member, RuleEntry, Test};
+use super::{ConditionScope, Block, DestinationKind, Condition, UNMATCHED_ADDR, FieldEffect, Key, ReviewField, RuleEntry, Check};
 use crate::input::{Direction, Input};
 use crate::risk::Kind;
 
@@ -26,14 +26,14 @@ impl Condition for SourceRange {
         Some(())
     }
 
-    fn misplaced(&self, rule: &RuleEntry, to: Callee) -> Option<(String, &'static str)> {
-        let range = rule.src.filter(|_| to != Callee::Workload)?;
+    fn validate(&self, rule: &RuleEntry, to: DestinationKind) -> Option<(String, &'static str)> {
+        let range = rule.src.filter(|_| to != DestinationKind::Workload)?;
         let message = format!("cidr {range} in from is a condition of the callee's port, and there is none");
         Some((message, "remove it: a workload calls from its own address"))
     }
 
-    fn about(&self) -> About {
-        About::Pair
+    fn scope(&self) -> ConditionScope {
+        ConditionScope::Pair
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
@@ -41,15 +41,15 @@ impl Condition for SourceRange {
         input.src_ip().and_then(|text| text.parse::<IpAddr>().ok()).is_some_and(|address| range.contains(&address))
     }
 
-    fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test> {
+    fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
         let range = rule.src.filter(|_| input.direction() == Direction::Ingress);
-        let test =
-            |range: IpNet| Test::new("source_address", range.to_string(), input.src_ip(), self.holds(rule, input));
-        range.map(test).into_iter().collect()
+        let check =
+            |range: IpNet| Check::new("source_address", range.to_string(), input.src_ip(), self.holds(rule, input));
+        range.map(check).into_iter().collect()
     }
 
-    fn members(&self) -> &'static [Member] {
-        &[Member { name: "src", effect: Effect::Narrows, risk: Kind::WiderRange }]
+    fn fields(&self) -> &'static [ReviewField] {
+        &[ReviewField { name: "src", effect: FieldEffect::Narrows, risk: Kind::WiderRange }]
     }
 
     fn covers(&self, own: &str, other: &str) -> bool {
@@ -57,14 +57,14 @@ impl Condition for SourceRange {
         parse(own).zip(parse(other)).is_some_and(|(own, other)| own.contains(&other))
     }
 
-    fn inside(&self, rule: &RuleEntry, input: Input) -> Input {
+    fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {
         match rule.src {
             Some(range) => input.with_source(range.addr()),
             None => input,
         }
     }
 
-    fn outside(&self, rule: &RuleEntry, inside: &Input) -> Vec<Input> {
-        rule.src.map(|_| inside.clone().with_source(ELSEWHERE)).into_iter().collect()
+    fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
+        rule.src.map(|_| matching.clone().with_source(UNMATCHED_ADDR)).into_iter().collect()
     }
 }

@@ -7,7 +7,7 @@ use nova_model::yaml::{Map, Node, Reader, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{About, Block, Condition, Effect, Key, Member, RuleEntry, Test, Words, has, joined};
+use super::{ConditionScope, Block, Condition, FieldEffect, Key, ReviewField, RuleEntry, Check, StringSet, set_contains, join};
 use crate::input::{Input, Phase, Token};
 use crate::risk::Kind;
 
@@ -42,7 +42,7 @@ pub struct TokenEntry {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// Claim to the values of which the token must have one.
-    pub claims: BTreeMap<String, Words>,
+    pub claims: BTreeMap<String, StringSet>,
 }
 
 pub(super) struct BearerToken;
@@ -54,129 +54,129 @@ impl Condition for BearerToken {
 
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         if let Some(node) = map.get("jwt") {
-            rule.jwt = Some(token(reader, node)?);
+            rule.jwt = Some(read_token(reader, node)?);
         }
         Some(())
     }
 
-    fn about(&self) -> About {
-        About::Pair
+    fn scope(&self) -> ConditionScope {
+        ConditionScope::Pair
     }
 
     /// A token comes with a request; a connection is let in to bring one.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        let wanted = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect);
-        wanted.is_none_or(|wanted| {
-            input.token().is_some_and(|token| wanted.issued(token) && wanted.names(token) && wanted.claimed(token))
+        let required = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect);
+        required.is_none_or(|required| {
+            input.token().is_some_and(|token| required.matches_issuer(token) && required.matches_subject(token) && required.matches_claims(token))
         })
     }
 
-    fn tests(&self, rule: &RuleEntry, input: &Input) -> Vec<Test> {
-        let Some(wanted) = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect) else { return Vec::new() };
+    fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        let Some(required) = rule.jwt.as_ref().filter(|_| input.phase() != Phase::Connect) else { return Vec::new() };
         let token = input.token();
-        let ok = |test: fn(&TokenEntry, &Token) -> bool| token.is_some_and(|token| test(wanted, token));
+        let ok = |predicate: fn(&TokenEntry, &Token) -> bool| token.is_some_and(|token| predicate(required, token));
         let issuer = token.map(|token| &*token.issuer);
-        let mut tests = vec![Test::new("issuer", wanted.issuer.as_str(), issuer, ok(TokenEntry::issued))];
-        if !wanted.subject.is_empty() {
+        let mut checks = vec![Check::new("issuer", required.issuer.as_str(), issuer, ok(TokenEntry::matches_issuer))];
+        if !required.subject.is_empty() {
             let subject = token.and_then(|token| token.subject.as_deref());
-            tests.push(Test::new("subject", wanted.subject.as_str(), subject, ok(TokenEntry::names)));
+            checks.push(Check::new("subject", required.subject.as_str(), subject, ok(TokenEntry::matches_subject)));
         }
-        if !wanted.claims.is_empty() {
-            let all = wanted.claims.iter().map(|(name, values)| format!("{name}={}", joined(values.keys(), "|")));
+        if !required.claims.is_empty() {
+            let expected = required.claims.iter().map(|(name, values)| format!("{name}={}", join(values.keys(), "|")));
             let got = token.map(|token| {
-                joined(token.claims.iter().map(|(name, values)| format!("{name}={}", values.join("|"))), ", ")
+                join(token.claims.iter().map(|(name, values)| format!("{name}={}", values.join("|"))), ", ")
             });
-            tests.push(Test::new("claims", joined(all, ", "), got.as_deref(), ok(TokenEntry::claimed)));
+            checks.push(Check::new("claims", join(expected, ", "), got.as_deref(), ok(TokenEntry::matches_claims)));
         }
-        tests
+        checks
     }
 
-    fn members(&self) -> &'static [Member] {
-        &[Member { name: "jwt", effect: Effect::Narrows, risk: Kind::WiderPeer }]
+    fn fields(&self) -> &'static [ReviewField] {
+        &[ReviewField { name: "jwt", effect: FieldEffect::Narrows, risk: Kind::WiderPeer }]
     }
 
-    fn inside(&self, rule: &RuleEntry, input: Input) -> Input {
-        let Some(wanted) = &rule.jwt else { return input };
-        let claim = |(name, values): (&String, &Words)| {
+    fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {
+        let Some(required) = &rule.jwt else { return input };
+        let claim = |(name, values): (&String, &StringSet)| {
             (name.as_str().into(), values.keys().take(1).map(|value| value.as_str().into()).collect())
         };
         input.with_token(Arc::new(Token {
-            issuer: wanted.issuer.as_str().into(),
-            subject: Some(if wanted.subject.is_empty() { "sample" } else { &wanted.subject }.into()),
-            claims: wanted.claims.iter().map(claim).collect(),
+            issuer: required.issuer.as_str().into(),
+            subject: Some(if required.subject.is_empty() { "sample" } else { &required.subject }.into()),
+            claims: required.claims.iter().map(claim).collect(),
         }))
     }
 
     /// The same token of another issuer.
-    fn outside(&self, _: &RuleEntry, inside: &Input) -> Vec<Input> {
+    fn variations(&self, _: &RuleEntry, matching: &Input) -> Vec<Input> {
         let forged = |token: &Token| Token { issuer: "https://no-rule-names-this.invalid".into(), ..token.clone() };
-        inside.token().map(|token| inside.clone().with_token(Arc::new(forged(token)))).into_iter().collect()
+        matching.token().map(|token| matching.clone().with_token(Arc::new(forged(token)))).into_iter().collect()
     }
 }
 
 impl TokenEntry {
-    fn issued(&self, token: &Token) -> bool {
+    fn matches_issuer(&self, token: &Token) -> bool {
         *token.issuer == *self.issuer
     }
 
     /// Whether the token speaks of whom the rule wants.
-    fn names(&self, token: &Token) -> bool {
+    fn matches_subject(&self, token: &Token) -> bool {
         self.subject.is_empty() || token.subject.as_deref() == Some(&self.subject)
     }
 
     /// Whether every claim the rule asks for has one of the values it wants.
-    fn claimed(&self, token: &Token) -> bool {
-        self.claims.iter().all(|(name, wanted)| token.claim(name).iter().any(|value| has(wanted, value)))
+    fn matches_claims(&self, token: &Token) -> bool {
+        self.claims.iter().all(|(name, required)| token.claim(name).iter().any(|value| set_contains(required, value)))
     }
 }
 
-fn token(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEntry> {
+fn read_token(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEntry> {
     let map = reader.map(node, "jwt", &["issuer", "subject", "claims"])?;
     let issuer = reader
-        .need(&map, "issuer", "https://issuer.example")
-        .and_then(|node| reader.parsed(node, "issuer", "write the token's iss as it is", plain_text));
+        .require(&map, "issuer", "https://issuer.example")
+        .and_then(|node| reader.parse_with(node, "issuer", "write the token's iss as it is", parse_literal));
     let subject = match map.get("subject") {
-        Some(node) => reader.parsed(node, "subject", "write the token's sub as it is", plain_text)?,
+        Some(node) => reader.parse_with(node, "subject", "write the token's sub as it is", parse_literal)?,
         None => String::new(),
     };
     let claims = match map.get("claims") {
-        Some(node) => claims(reader, node)?,
+        Some(node) => read_claims(reader, node)?,
         None => BTreeMap::new(),
     };
     if subject.is_empty() && claims.is_empty() {
-        reader.fail(map.at, "an issuer alone lets everybody in whom it knows", "add a subject or claims");
+        reader.fail(map.position, "an issuer alone lets everybody in whom it knows", "add a subject or claims");
         return None;
     }
     Some(TokenEntry { issuer: issuer?, subject, claims })
 }
 
-fn claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, Words>> {
+fn read_claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, StringSet>> {
     let map = reader.any_map(node, "claims")?;
-    let mut all = BTreeMap::new();
-    for (name, at, node) in map.iter() {
+    let mut claims = BTreeMap::new();
+    for (name, position, node) in map.iter() {
         let values: &[Node] = match &node.value {
             Value::List(_) => reader.list(node, "the claim", MAX_VALUES),
             _ => std::slice::from_ref(node),
         };
-        let mut wanted = Words::new();
+        let mut required = StringSet::new();
         for node in values {
-            wanted.insert(reader.parsed(node, "the claim", "write its value as text", plain_text)?, true);
+            required.insert(reader.parse_with(node, "the claim", "write its value as text", parse_literal)?, true);
         }
-        if plain_text(name).is_err() || wanted.is_empty() || all.len() == MAX_CLAIMS {
+        if parse_literal(name).is_err() || required.is_empty() || claims.len() == MAX_CLAIMS {
             let remedy = format!("write up to {MAX_CLAIMS} claims, `role: admin` or `role: [admin, ops]`");
-            reader.fail(at, "a claim without values, without a plain name, or one too many", remedy);
+            reader.fail(position, "a claim without values, without a plain name, or one too many", remedy);
             return None;
         }
-        all.insert(name.to_owned(), wanted);
+        claims.insert(name.to_owned(), required);
     }
-    Some(all)
+    Some(claims)
 }
 
 /// Printable ASCII without wildcards that nobody would expand.
-fn plain_text(text: &str) -> Result<String, &'static str> {
-    let good = (1..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
+fn parse_literal(text: &str) -> Result<String, &'static str> {
+    let valid = (1..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
     if text.contains('*') {
         return Err("'*' is not expanded here: only whole values are compared");
     }
-    if good { Ok(text.to_owned()) } else { Err("1 to 256 printable ASCII characters without spaces") }
+    if valid { Ok(text.to_owned()) } else { Err("1 to 256 printable ASCII characters without spaces") }
 }

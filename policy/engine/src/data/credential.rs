@@ -42,13 +42,13 @@ pub enum CredentialForm {
         service: String,
     },
     /// A placeholder that the app wrote is replaced, where this says and nowhere else.
-    Placeholder(Places),
+    Placeholder(InjectionPoints),
 }
 
 /// Where a placeholder is replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Places {
+pub struct InjectionPoints {
     /// In this header field; its name in lower case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub header: Option<String>,
@@ -73,7 +73,7 @@ pub enum BodyKind {
 }
 
 /// Fields that frame or route a message: a credential in one of them would change what the message is.
-const REFUSED_HEADERS: [&str; 14] = [
+const FORBIDDEN_HEADERS: [&str; 14] = [
     "connection",
     "content-length",
     "cookie",
@@ -93,7 +93,7 @@ const REFUSED_HEADERS: [&str; 14] = [
 impl CredentialForm {
     /// Whether a credential may be in a header field of this name, which is in lower case.
     #[must_use]
-    pub fn may_be_header(name: &str) -> bool {
-        !REFUSED_HEADERS.contains(&name) && !name.starts_with("x-nova-")
+    pub fn is_allowed_header(name: &str) -> bool {
+        !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
     }
 }

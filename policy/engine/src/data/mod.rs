@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
-pub use credential::{BodyKind, CredentialEntry, CredentialForm, Places};
+pub use credential::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
 pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPort, PrefixEntry, SuffixEntry,
 };
 pub use target::{EgressTarget, UpstreamTls};
 
-pub use crate::condition::{IcmpEntry, RuleEntry, TokenEntry, Words};
+pub use crate::condition::{IcmpEntry, RuleEntry, TokenEntry, StringSet};
 use nova_model::protocol::{Mode, Protocol};
 
 /// The layout version this build writes and reads.
@@ -59,7 +59,7 @@ pub struct NodeData {
 impl NodeData {
     /// The part for the supervisor of one workload: the rules from and to it, and the credentials that they name.
     #[must_use]
-    pub fn only(mut self, workload: &str) -> Self {
+    pub fn restrict_to(mut self, workload: &str) -> Self {
         self.egress.retain(|source, _| source == workload);
         self.ingress.retain(|target, _| target == workload);
         self.targets.retain(|source, _| source == workload);

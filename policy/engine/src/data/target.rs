@@ -71,7 +71,7 @@ pub enum EgressTarget {
 impl EgressTarget {
     /// Whether requests to it leave in TLS that the supervisor starts, and whose other end it verifies.
     #[must_use]
-    pub fn takes_tls(&self) -> bool {
+    pub fn originates_tls(&self) -> bool {
         match self {
             Self::Workload { .. } => true,
             Self::External { tls, .. } => *tls == UpstreamTls::Originate,
@@ -91,22 +91,22 @@ impl EgressTarget {
     /// Whether whoever was led to `self` would be led to `next` in the same way. By which of its names a destination is found makes no
     /// difference, and it may get more addresses; all the rest must be equal, also what this type gets one day.
     #[must_use]
-    pub fn is_kept_by(&self, next: &Self) -> bool {
+    pub fn is_preserved_by(&self, next: &Self) -> bool {
         let mut next = next.clone();
         match (self, &mut next) {
-            (Self::Workload { aliases, .. }, Self::Workload { aliases: others, .. }) => others.clone_from(aliases),
+            (Self::Workload { aliases, .. }, Self::Workload { aliases: next_aliases, .. }) => next_aliases.clone_from(aliases),
             (
                 Self::External { host, addresses, sni_optional, .. },
-                Self::External { host: other, addresses: others, sni_optional: still_optional, .. },
+                Self::External { host: next_host, addresses: next_addresses, sni_optional: still_optional, .. },
             ) => {
                 // Relaxing the SNI check revokes nothing.
                 *still_optional &= *sni_optional;
-                other.clone_from(host);
-                if addresses.iter().all(|range| others.iter().any(|wider| wider.contains(range))) {
-                    others.clone_from(addresses);
+                next_host.clone_from(host);
+                if addresses.iter().all(|range| next_addresses.iter().any(|wider| wider.contains(range))) {
+                    next_addresses.clone_from(addresses);
                 }
             }
-            (Self::Cidr { cidr, .. }, Self::Cidr { cidr: other, .. }) => *other = *cidr,
+            (Self::Cidr { cidr, .. }, Self::Cidr { cidr: next_cidr, .. }) => *next_cidr = *cidr,
             _ => {}
         }
         *self == next
@@ -116,18 +116,18 @@ impl EgressTarget {
     #[must_use]
     pub fn covers(&self, host: &Host, port: u16) -> bool {
         match self {
-            Self::Workload { host: name, aliases, port: want, .. } => {
-                port == *want && (host.as_str() == name || aliases.iter().any(|alias| alias == host.as_str()))
+            Self::Workload { host: name, aliases, port: target_port, .. } => {
+                port == *target_port && (host.as_str() == name || aliases.iter().any(|alias| alias == host.as_str()))
             }
-            Self::External { host: name, port: want, .. } => {
-                port == *want
+            Self::External { host: name, port: target_port, .. } => {
+                port == *target_port
                     && match name.strip_prefix('*') {
                         Some(suffix) => host.as_str().ends_with(suffix),
                         None => host.as_str() == name,
                     }
             }
-            Self::Cidr { cidr, port: want } => {
-                port == *want && host.address().is_some_and(|address| cidr.contains(&address))
+            Self::Cidr { cidr, port: target_port } => {
+                port == *target_port && host.address().is_some_and(|address| cidr.contains(&address))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! What a thread decides with.
 
-use super::{Machine, Policy};
+use super::{EngineInstance, Policy};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 use crate::reference;
@@ -8,12 +8,12 @@ use crate::reference;
 /// Decides for one thread. It keeps the machine of the last policy it was asked with.
 #[derive(Default)]
 pub struct Evaluator {
-    ready: Option<Ready>,
+    cached: Option<CachedInstance>,
 }
 
-struct Ready {
+struct CachedInstance {
     policy: Policy,
-    machine: Box<dyn Machine>,
+    instance: Box<dyn EngineInstance>,
 }
 
 impl Evaluator {
@@ -25,32 +25,32 @@ impl Evaluator {
 
     /// Decides.
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
-        let answer = self.run(policy, |machine| machine.decide(input));
-        let decision = answer.and_then(Decision::of_engine);
+        let result = self.run(policy, |instance| instance.decide(input));
+        let decision = result.and_then(Decision::validate_engine_output);
         let decision = decision.unwrap_or_else(|| Decision::deny(DecisionReason::EngineError));
-        reference::held_to_refusals(decision, policy.data(), input)
+        reference::enforce_condition_denials(decision, policy.data(), input)
     }
 
     /// The engine's answer to any JSON, whether it is an input or not; none when it failed. For comparing engines.
-    pub fn answer(&mut self, policy: &Policy, input: &serde_json::Value) -> Option<serde_json::Value> {
-        self.run(policy, |machine| machine.answer(input))
+    pub fn evaluate_raw(&mut self, policy: &Policy, input: &serde_json::Value) -> Option<serde_json::Value> {
+        self.run(policy, |instance| instance.evaluate_raw(input))
     }
 
     /// Gives the machine to the next thread that needs one for this policy.
-    pub(super) fn give_back(&mut self) {
-        if let Some(Ready { policy, machine }) = self.ready.take() {
-            policy.keep(machine);
+    pub(super) fn release_instance(&mut self) {
+        if let Some(CachedInstance { policy, instance }) = self.cached.take() {
+            policy.release_instance(instance);
         }
     }
 
-    fn run<T>(&mut self, policy: &Policy, ask: impl FnOnce(&mut dyn Machine) -> Option<T>) -> Option<T> {
-        let mut ready = match self.ready.take() {
-            Some(ready) if ready.policy.is_same(policy) => ready,
-            _ => Ready { machine: policy.take_machine()?, policy: policy.clone() },
+    fn run<T>(&mut self, policy: &Policy, evaluate: impl FnOnce(&mut dyn EngineInstance) -> Option<T>) -> Option<T> {
+        let mut cached = match self.cached.take() {
+            Some(cached) if cached.policy.ptr_eq(policy) => cached,
+            _ => CachedInstance { instance: policy.acquire_instance()?, policy: policy.clone() },
         };
         // A machine that failed is dropped: nothing of its state is trusted again.
-        let answer = ask(&mut *ready.machine)?;
-        self.ready = Some(ready);
-        Some(answer)
+        let result = evaluate(&mut *cached.instance)?;
+        self.cached = Some(cached);
+        Some(result)
     }
 }

@@ -23,7 +23,7 @@ pub use evaluator::Evaluator;
 use nova_bundle::{Manifest, VerifiedBundle};
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_model::host::Host;
-pub use rego::Rego;
+pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -33,9 +33,9 @@ use crate::input::Input;
 
 /// Time one decision may take; longer means denied. A loop ends long before, by the instructions that engines count. This is for
 /// instructions that take long themselves, and so much that a thread that the system keeps waiting denies nothing.
-const TIME_BUDGET: Duration = Duration::from_secs(1);
+const EVALUATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most machines that wait for a thread.
-const MAX_READY: usize = 256;
+const MAX_IDLE_INSTANCES: usize = 256;
 /// The compiled policy of a bundle; its presence chooses the engine.
 pub const WASM_FILE: &str = "policy.wasm";
 /// The rule that is asked, as OPA's tools write it.
@@ -46,8 +46,8 @@ pub const VECTORS_FILE: &str = "nova/vectors.json";
 /// A loaded policy: immutable, cheap to clone, the same for all threads.
 #[derive(Clone)]
 pub struct Policy {
-    loaded: Arc<Loaded>,
-    served: Arc<Served>,
+    loaded: Arc<LoadedBundle>,
+    pool: Arc<InstancePool>,
 }
 
 /// One way to evaluate policy.
@@ -59,32 +59,32 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// When the policy does not start.
-    fn machine(&self) -> Result<Box<dyn Machine>, LoadError>;
+    fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError>;
 }
 
 /// What one thread evaluates with. After a failure, which is `None`, it is dropped and another one made.
-pub trait Machine: Send {
+pub trait EngineInstance: Send {
     /// The decision on an input.
     fn decide(&mut self, input: &Input) -> Option<Decision>;
 
     /// The raw answer to any JSON.
-    fn answer(&mut self, input: &serde_json::Value) -> Option<serde_json::Value>;
+    fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value>;
 }
 
 /// An engine with machines that wait for threads: one that holds its own copy of the data takes long to make.
-struct Served {
+struct InstancePool {
     engine: Box<dyn Engine>,
-    ready: Mutex<Vec<Box<dyn Machine>>>,
+    idle: Mutex<Vec<Box<dyn EngineInstance>>>,
 }
 
-struct Loaded {
+struct LoadedBundle {
     manifest: Manifest,
     serial: u64,
     expires: u64,
     sha256: String,
     data: NodeData,
     external_cas: BTreeMap<String, Vec<Vec<u8>>>,
-    vectors: Vec<Vector>,
+    vectors: Vec<TestVector>,
 }
 
 /// Why a verified bundle cannot be served.
@@ -131,7 +131,7 @@ pub enum LoadError {
         "self-test: the engine fails or takes too long to decide {input}; where one pair has thousands of rules, or of paths with \
          `*`, write exact paths and /prefix/** into fewer rules"
     )]
-    NoAnswer {
+    SelfTestEngineError {
         /// The input as JSON.
         input: String,
     },
@@ -148,7 +148,7 @@ impl LoadError {
             Self::TrustDomain { .. } => "other_trust_domain",
             Self::Compile(_) => "does_not_compile",
             Self::Vectors(_) => "bad_vectors",
-            Self::SelfTest { .. } | Self::NoAnswer { .. } => "self_test_failed",
+            Self::SelfTest { .. } | Self::SelfTestEngineError { .. } => "self_test_failed",
         }
     }
 }
@@ -159,7 +159,7 @@ impl Policy {
     /// # Errors
     /// When the bundle is no nova bundle or its policy does not compile.
     pub fn load(bundle: VerifiedBundle) -> Result<Self, LoadError> {
-        Self::load_in(bundle, DEV_TRUST_DOMAIN)
+        Self::load_for_trust_domain(bundle, DEV_TRUST_DOMAIN)
     }
 
     /// As [`Policy::load`], for a node of this trust domain. Bundles of endpoints that name none are written for whichever the
@@ -167,10 +167,10 @@ impl Policy {
     ///
     /// # Errors
     /// Also when the bundle was made for another trust domain.
-    pub fn load_in(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
+    pub fn load_for_trust_domain(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let serial = bundle.manifest.serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
-        let text = own_ids(bundle.data_json(), trust_domain);
+        let text = substitute_trust_domain(bundle.data_json(), trust_domain);
         let data = read_data(&text)?;
         if trust_domain != DEV_TRUST_DOMAIN && data.trust_domain != trust_domain {
             return Err(LoadError::TrustDomain { bundle: data.trust_domain, node: trust_domain.to_owned() });
@@ -179,18 +179,18 @@ impl Policy {
         let vectors = read_vectors(&bundle, trust_domain)?;
         let engine: Box<dyn Engine> = match bundle.files.get(WASM_FILE) {
             #[cfg(feature = "wasm")]
-            Some(wasm) => Box::new(wasm::Wasm::new(wasm, &bundle.manifest, text)?),
+            Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, &bundle.manifest, text)?),
             #[cfg(not(feature = "wasm"))]
             Some(_) if bundle.modules.is_empty() => {
                 let why = "it has no Rego, and this build no engine for policy.wasm; build it with --features wasm";
                 return Err(LoadError::Compile(why.into()));
             }
-            _ => Box::new(rego::Rego::new(&bundle.modules, &text)?),
+            _ => Box::new(rego::RegoEngine::new(&bundle.modules, &text)?),
         };
         let sha256 = bundle.sha256().to_owned();
         let manifest = bundle.manifest;
-        let loaded = Loaded { manifest, serial, expires, sha256, data, external_cas, vectors };
-        let policy = Self { loaded: Arc::new(loaded), served: Arc::new(Served::new(engine)) };
+        let loaded = LoadedBundle { manifest, serial, expires, sha256, data, external_cas, vectors };
+        let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
         // A bundle whose engine cannot even start is refused here and not at the first request.
         policy.warm(1)?;
         Ok(policy)
@@ -199,13 +199,13 @@ impl Policy {
     /// The same policy on another engine, which is believed: for conformance tests.
     #[must_use]
     pub fn with_engine(&self, engine: impl Engine + 'static) -> Self {
-        Self { loaded: Arc::clone(&self.loaded), served: Arc::new(Served::new(Box::new(engine))) }
+        Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) }
     }
 
     /// Name of the engine that decides, for audit records: `regorus` or `opa-wasm`.
     #[must_use]
     pub fn engine_name(&self) -> &'static str {
-        self.served.engine.name()
+        self.pool.engine.name()
     }
 
     /// Makes machines until `threads` of them wait, so that the first decision of a thread need not make its own. With
@@ -214,23 +214,23 @@ impl Policy {
     /// # Errors
     /// When the engine makes none.
     pub fn warm(&self, threads: usize) -> Result<(), LoadError> {
-        let missing = threads.min(MAX_READY).saturating_sub(self.served.ready().len());
+        let missing = threads.min(MAX_IDLE_INSTANCES).saturating_sub(self.pool.idle().len());
         for _ in 0..missing {
-            self.keep(self.served.engine.machine()?);
+            self.release_instance(self.pool.engine.instantiate()?);
         }
         Ok(())
     }
 
-    fn keep(&self, machine: Box<dyn Machine>) {
-        let mut ready = self.served.ready();
-        if ready.len() < MAX_READY {
-            ready.push(machine);
+    fn release_instance(&self, instance: Box<dyn EngineInstance>) {
+        let mut idle = self.pool.idle();
+        if idle.len() < MAX_IDLE_INSTANCES {
+            idle.push(instance);
         }
     }
 
-    fn take_machine(&self) -> Option<Box<dyn Machine>> {
-        let waiting = self.served.ready().pop();
-        waiting.or_else(|| self.served.engine.machine().ok())
+    fn acquire_instance(&self) -> Option<Box<dyn EngineInstance>> {
+        let pooled = self.pool.idle().pop();
+        pooled.or_else(|| self.pool.engine.instantiate().ok())
     }
 
     /// Runs the vectors that the compiler put into the bundle on this node's engine.
@@ -244,13 +244,13 @@ impl Policy {
             if got != vector.want {
                 let input = serde_json::to_string(&vector.input).unwrap_or_default();
                 if got.reason == DecisionReason::EngineError {
-                    return Err(LoadError::NoAnswer { input });
+                    return Err(LoadError::SelfTestEngineError { input });
                 }
                 let want = serde_json::to_string(&vector.want).unwrap_or_default();
                 return Err(LoadError::SelfTest { input, want, got: serde_json::to_string(&got).unwrap_or_default() });
             }
         }
-        evaluator.give_back();
+        evaluator.release_instance();
         Ok(self.loaded.vectors.len())
     }
 
@@ -286,7 +286,7 @@ impl Policy {
 
     /// Whether the bundle was compiled with this workload on the node.
     #[must_use]
-    pub fn knows_workload(&self, workload: &str) -> bool {
+    pub fn has_workload(&self, workload: &str) -> bool {
         self.loaded.data.workloads.contains_key(workload)
     }
 
@@ -327,23 +327,23 @@ impl Policy {
     /// What a node recorded, as this bundle says it. Bundles of endpoints that name no trust domain have their own identities in
     /// one that stands for whichever the node has, and apart from a node nobody replaces it.
     #[must_use]
-    pub fn as_written(&self, input: &Input) -> Input {
+    pub fn to_bundle_domain(&self, input: &Input) -> Input {
         let input = input.clone();
-        if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN { input.in_domain(DEV_TRUST_DOMAIN) } else { input }
+        if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN { input.with_trust_domain(DEV_TRUST_DOMAIN) } else { input }
     }
 
-    fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.loaded, &other.loaded) && Arc::ptr_eq(&self.served, &other.served)
+    fn ptr_eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.loaded, &other.loaded) && Arc::ptr_eq(&self.pool, &other.pool)
     }
 }
 
-impl Served {
+impl InstancePool {
     fn new(engine: Box<dyn Engine>) -> Self {
-        Self { engine, ready: Mutex::default() }
+        Self { engine, idle: Mutex::default() }
     }
 
-    fn ready(&self) -> std::sync::MutexGuard<'_, Vec<Box<dyn Machine>>> {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Box<dyn EngineInstance>>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -369,38 +369,38 @@ struct SchemaOnly {
 }
 
 fn read_data(text: &str) -> Result<NodeData, LoadError> {
-    let bad = |error: serde_json::Error| LoadError::Data(error.to_string());
+    let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
     // The version first: a newer layout would fail with a message about some unknown member.
-    let schema = serde_json::from_str::<SchemaRoot>(text).map_err(bad)?.nova.schema;
+    let schema = serde_json::from_str::<SchemaRoot>(text).map_err(to_error)?.nova.schema;
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
     }
-    serde_json::from_str::<Root>(text).map(|root| root.nova).map_err(bad)
+    serde_json::from_str::<Root>(text).map(|root| root.nova).map_err(to_error)
 }
 
 fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, Vec<Vec<u8>>>, LoadError> {
     let decode =
         |text: &String| STANDARD.decode(text).map_err(|_| LoadError::Data("a CA certificate is not base64".to_owned()));
     let cas = data.external_cas.iter();
-    cas.map(|(name, all)| Ok((name.clone(), all.iter().map(decode).collect::<Result<_, _>>()?))).collect()
+    cas.map(|(name, certificates)| Ok((name.clone(), certificates.iter().map(decode).collect::<Result<_, _>>()?))).collect()
 }
 
 /// The JSON with the node's own trust domain in the place of the one that stands for it.
-fn own_ids(json: String, trust_domain: &str) -> String {
+fn substitute_trust_domain(json: String, trust_domain: &str) -> String {
     if trust_domain == DEV_TRUST_DOMAIN {
         return json;
     }
     let id = |domain: &str| format!("\"spiffe://{domain}/");
-    let member = |domain: &str| format!("\"trust_domain\":\"{domain}\"");
-    json.replace(&id(DEV_TRUST_DOMAIN), &id(trust_domain)).replace(&member(DEV_TRUST_DOMAIN), &member(trust_domain))
+    let field = |domain: &str| format!("\"trust_domain\":\"{domain}\"");
+    json.replace(&id(DEV_TRUST_DOMAIN), &id(trust_domain)).replace(&field(DEV_TRUST_DOMAIN), &field(trust_domain))
 }
 
-fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<Vector>, LoadError> {
+fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<TestVector>, LoadError> {
     let Some(content) = bundle.files.get(VECTORS_FILE) else { return Ok(Vec::new()) };
-    let bad = |error: String| LoadError::Vectors(error);
-    let text = String::from_utf8(content.to_vec()).map_err(|error| bad(error.to_string()))?;
-    let vectors: Vec<Vector> =
-        serde_json::from_str(&own_ids(text, trust_domain)).map_err(|error| bad(error.to_string()))?;
+    let to_error = |error: String| LoadError::Vectors(error);
+    let text = String::from_utf8(content.to_vec()).map_err(|error| to_error(error.to_string()))?;
+    let vectors: Vec<TestVector> =
+        serde_json::from_str(&substitute_trust_domain(text, trust_domain)).map_err(|error| to_error(error.to_string()))?;
     if vectors.len() > MAX_VECTORS {
         return Err(LoadError::Vectors(format!("more than {MAX_VECTORS} vectors")));
     }
@@ -413,7 +413,7 @@ pub const MAX_VECTORS: usize = 2_000;
 /// One expectation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Vector {
+pub struct TestVector {
     /// What is asked.
     pub input: Input,
     /// What the policy must say.

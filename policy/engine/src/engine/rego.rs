@@ -10,7 +10,7 @@ use regorus::rvm::program::Program;
 use regorus::rvm::vm::RegoVM;
 use regorus::utils::limits::ExecutionTimerConfig;
 
-use super::{Engine, LoadError, Machine, TIME_BUDGET};
+use super::{Engine, LoadError, EngineInstance, EVALUATION_TIMEOUT};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase};
 
@@ -20,35 +20,35 @@ const ENTRY_POINT: &str = "data.nova.authz.decision";
 /// about 100, and each pattern as long as the path 20 and 10 for each segment.
 const MAX_INSTRUCTIONS: usize = 200_000;
 /// Instructions between two looks at the clock. Most decisions end before the first one.
-const TIME_CHECK: u32 = 2_000;
+const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 
 /// Program and data of one bundle.
 /// Engine that runs Rego on the regorus virtual machine.
-pub struct Rego {
+pub struct RegoEngine {
     program: Arc<Program>,
     data: Value,
 }
 
-impl Rego {
+impl RegoEngine {
     pub fn new(modules: &[(String, String)], data: &str) -> Result<Self, LoadError> {
         let data = Value::from_json_str(data).map_err(|error| LoadError::Data(error.to_string()))?;
         Ok(Self { program: compile(modules)?, data })
     }
 }
 
-impl Engine for Rego {
+impl Engine for RegoEngine {
     fn name(&self) -> &'static str {
         "regorus"
     }
 
-    fn machine(&self) -> Result<Box<dyn Machine>, LoadError> {
+    fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError> {
         let mut vm = RegoVM::new();
         vm.set_max_instructions(MAX_INSTRUCTIONS);
-        let check_interval = NonZeroU32::new(TIME_CHECK).unwrap_or(NonZeroU32::MIN);
-        vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: TIME_BUDGET, check_interval }));
+        let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
+        vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
         vm.load_program(Arc::clone(&self.program));
         vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
-        Ok(Box::new(Vm { vm, words: Words::default() }))
+        Ok(Box::new(RegoInstance { vm, strings: InternedStrings::default() }))
     }
 }
 
@@ -62,29 +62,29 @@ fn compile(modules: &[(String, String)]) -> Result<Arc<Program>, LoadError> {
     Compiler::compile_from_policy(&compiled, &[ENTRY_POINT]).map_err(|error| fail(&error))
 }
 
-struct Vm {
+struct RegoInstance {
     vm: RegoVM,
-    words: Words,
+    strings: InternedStrings,
 }
 
-impl Machine for Vm {
+impl EngineInstance for RegoInstance {
     fn decide(&mut self, input: &Input) -> Option<Decision> {
-        self.vm.set_input(self.words.to_value(input));
-        let answer = self.vm.execute_entry_point_by_index(0).ok()?;
-        self.words.read_answer(&answer)
+        self.vm.set_input(self.strings.to_value(input));
+        let result = self.vm.execute_entry_point_by_index(0).ok()?;
+        self.strings.parse_decision(&result)
     }
 
-    fn answer(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
+    fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
         self.vm.set_input(Value::from(input.clone()));
-        let answer = self.vm.execute_entry_point_by_index(0).ok()?;
-        serde_json::from_str(&answer.to_json_str().ok()?).ok()
+        let result = self.vm.execute_entry_point_by_index(0).ok()?;
+        serde_json::from_str(&result.to_json_str().ok()?).ok()
     }
 }
 
 /// The member names and fixed words of inputs and answers, made once per thread: a decision allocates none of them.
-struct Words {
+struct InternedStrings {
     /// In the order of [`Input::texts`].
-    texts: [Value; Input::TEXTS.len()],
+    string_fields: [Value; Input::STRING_FIELDS.len()],
     direction: Value,
     egress: Value,
     ingress: Value,
@@ -100,10 +100,10 @@ struct Words {
     reason: Value,
 }
 
-impl Default for Words {
+impl Default for InternedStrings {
     fn default() -> Self {
         Self {
-            texts: Input::TEXTS.map(Value::from),
+            string_fields: Input::STRING_FIELDS.map(Value::from),
             direction: "direction".into(),
             egress: "egress".into(),
             ingress: "ingress".into(),
@@ -121,7 +121,7 @@ impl Default for Words {
     }
 }
 
-impl Words {
+impl InternedStrings {
     fn to_value(&self, input: &Input) -> Value {
         let mut value = Value::new_object();
         let Ok(object) = value.as_object_mut() else { return value };
@@ -136,7 +136,7 @@ impl Words {
         };
         object.insert(self.direction.clone(), direction.clone());
         object.insert(self.phase.clone(), phase.clone());
-        for (name, text) in self.texts.iter().zip(input.texts()) {
+        for (name, text) in self.string_fields.iter().zip(input.string_fields()) {
             if let Some(text) = text {
                 object.insert(name.clone(), Value::String(Arc::clone(text)));
             }
@@ -144,15 +144,15 @@ impl Words {
         if let Some(port) = input.dest_port() {
             object.insert(self.dest_port.clone(), u32::from(port).into());
         }
-        for (name, structure) in input.structures() {
-            object.insert(name.into(), structure.into());
+        for (name, field) in input.structured_fields() {
+            object.insert(name.into(), field.into());
         }
         value
     }
 
     /// `None` for everything that is not exactly a decision object.
-    fn read_answer(&self, answer: &Value) -> Option<Decision> {
-        let object = answer.as_object().ok()?;
+    fn parse_decision(&self, result: &Value) -> Option<Decision> {
+        let object = result.as_object().ok()?;
         let flag = |name: &Value| object.get(name)?.as_bool().ok().copied();
         let text = |name: &Value| object.get(name)?.as_string().ok().map(Arc::clone);
         Some(Decision {

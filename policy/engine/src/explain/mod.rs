@@ -6,9 +6,9 @@ use std::fmt;
 
 use serde::Serialize;
 
-use self::ways::Ways;
-pub use crate::condition::Test;
-use crate::condition::{self, About};
+use self::ways::RuleLookups;
+pub use crate::condition::Check;
+use crate::condition::{self, ConditionScope};
 use crate::data::NodeData;
 use crate::decision::Decision;
 use crate::engine::Policy;
@@ -31,7 +31,7 @@ pub struct Explanation {
     /// The verdict.
     pub decision: Decision,
     /// Rules of the workload, candidates first.
-    pub rules: Vec<Considered>,
+    pub rules: Vec<RuleEvaluation>,
     /// Rules left out for length.
     pub omitted: usize,
     /// What would have allowed it, for people; empty when it was allowed.
@@ -40,7 +40,7 @@ pub struct Explanation {
 
 /// One rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Considered {
+pub struct RuleEvaluation {
     /// Its id.
     pub rule: String,
     /// It belongs to this pair: the tests of the pair all passed.
@@ -50,7 +50,7 @@ pub struct Considered {
     /// It is in audit mode.
     pub audit: bool,
     /// The tests in order.
-    pub tests: Vec<Test>,
+    pub tests: Vec<Check>,
     #[serde(skip)]
     rank: u32,
 }
@@ -60,13 +60,13 @@ pub struct Considered {
 pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
-    let decision = reference::verdict(&candidates, input);
-    let mut rules: Vec<Considered> = ways::all(data, input).values().map(|ways| finish(ways, input)).collect();
+    let decision = reference::decide(&candidates, input);
+    let mut rules: Vec<RuleEvaluation> = ways::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
     let hint =
-        if decision.allow { String::new() } else { lacking(&rules).unwrap_or_else(|| hint(data, input, &decision)) };
+        if decision.allow { String::new() } else { missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)) };
     Explanation {
         input: input.clone(),
         revision: policy.revision().to_owned(),
@@ -97,15 +97,15 @@ impl fmt::Display for Explanation {
             writeln!(f, "no rule speaks of this workload in this direction")?;
         }
         for rule in &self.rules {
-            let standing = match (rule.candidate, rule.matches) {
+            let status = match (rule.candidate, rule.matches) {
                 (_, true) => "matches",
                 (true, false) => "candidate",
                 (false, false) => "other pair",
             };
-            writeln!(f, "rule {} ({standing}{})", rule.rule, if rule.audit { ", audit" } else { "" })?;
-            for test in &rule.tests {
-                let mark = if test.ok { "ok  " } else { "FAIL" };
-                writeln!(f, "  {mark} {:<14} wanted {}  got {}", test.test, test.wanted, test.got)?;
+            writeln!(f, "rule {} ({status}{})", rule.rule, if rule.audit { ", audit" } else { "" })?;
+            for check in &rule.tests {
+                let mark = if check.ok { "ok  " } else { "FAIL" };
+                writeln!(f, "  {mark} {:<14} wanted {}  got {}", check.test, check.wanted, check.got)?;
             }
         }
         if self.omitted > 0 {
@@ -119,64 +119,64 @@ impl fmt::Display for Explanation {
 }
 
 /// Shows the way that passed, or else the one that came closest, and adds the tests of the request.
-fn finish(ways: &Ways<'_>, input: &Input) -> Considered {
-    let rule = ways.rule;
-    let passed = |way: &&Vec<Test>| way.iter().filter(|test| test.ok).count();
-    let best = ways.tests.iter().find(|way| way.iter().all(|test| test.ok));
+fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
+    let rule = lookups.rule;
+    let passed = |path: &&Vec<Check>| path.iter().filter(|check| check.ok).count();
+    let best = lookups.paths.iter().find(|path| path.iter().all(|check| check.ok));
     let candidate = best.is_some();
-    let mut tests = best.or_else(|| ways.tests.iter().max_by_key(passed)).cloned().unwrap_or_default();
+    let mut checks = best.or_else(|| lookups.paths.iter().max_by_key(passed)).cloned().unwrap_or_default();
     if input.phase() == Phase::Opaque {
         let got = if rule.l4 { "no http block" } else { "an http block" };
-        tests.push(Test::new("opaque", "a rule without an http block", Some(got), rule.l4));
+        checks.push(Check::new("opaque", "a rule without an http block", Some(got), rule.l4));
     }
     if input.phase() == Phase::Request {
-        tests.extend(condition::tests(About::Request, rule, input));
+        checks.extend(condition::checks(ConditionScope::Request, rule, input));
     }
-    tests.extend(condition::tests(About::Supervisor, rule, input));
-    let matches = tests.iter().all(|test| test.ok);
-    Considered { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests, rank: rule.rank }
+    checks.extend(condition::checks(ConditionScope::Supervisor, rule, input));
+    let matches = checks.iter().all(|check| check.ok);
+    RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
 }
 
 /// What a rule needs of the supervisor that would grant the input otherwise. That is tested last.
-fn lacking(rules: &[Considered]) -> Option<String> {
+fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
-        let test = rule.tests.iter().find(|test| !test.ok).filter(|test| test.test == "supported")?;
-        let (id, needs) = (&rule.rule, &test.wanted);
+        let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
+        let (id, needs) = (&rule.rule, &check.wanted);
         Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] of its configuration"))
     })
 }
 
-fn destination(input: &Input) -> String {
+fn format_destination(input: &Input) -> String {
     let host = input.dest_host().unwrap_or("(none)");
     input.dest_port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
-fn hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
+fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
     use crate::decision::DecisionReason as Reason;
     let workload = input.workload();
     let Some(entry) = data.workloads.get(workload) else {
         let remedy = suggest::workload(workload, data)
-            .map_or_else(|| "was it compiled for this node?".to_owned(), |meant| format!("did you mean {meant}?"));
+            .map_or_else(|| "was it compiled for this node?".to_owned(), |suggestion| format!("did you mean {suggestion}?"));
         return format!("workload {workload:?} is not in this bundle: {remedy}");
     };
     match (decision.reason, input.direction()) {
         (Reason::NoGrant, Direction::Egress) => {
             let host = input.dest_host().unwrap_or_default();
-            let meant = suggest::host(host, data)
-                .map(|meant| format!("no rule of this bundle leads to {host}: did you mean {meant}? Otherwise: "));
-            let remedy = format!("no rule from workload {workload} to {}: add one", destination(input));
-            meant.unwrap_or_default() + &remedy
+            let suggestion = suggest::host(host, data)
+                .map(|suggestion| format!("no rule of this bundle leads to {host}: did you mean {suggestion}? Otherwise: "));
+            let remedy = format!("no rule from workload {workload} to {}: add one", format_destination(input));
+            suggestion.unwrap_or_default() + &remedy
         }
         (Reason::NoGrant, Direction::Ingress) => {
             let port = input.port().unwrap_or("(none)");
             if !entry.ports.is_empty() && !entry.ports.contains_key(port) {
-                let known: Vec<&str> = entry.ports.keys().map(String::as_str).collect();
-                return format!("workload {workload} has no port {port}, only {}", known.join(", "));
+                let port_names: Vec<&str> = entry.ports.keys().map(String::as_str).collect();
+                return format!("workload {workload} has no port {port}, only {}", port_names.join(", "));
             }
-            let who = input.peer().or(input.src_ip()).unwrap_or("this caller");
-            let meant = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
-            let meant = meant.map(|meant| format!(", or did you mean {meant}?")).unwrap_or_default();
-            format!("no rule from {who} to port {port} of {workload}: add one{meant}")
+            let caller = input.peer().or(input.src_ip()).unwrap_or("this caller");
+            let suggestion = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
+            let suggestion = suggestion.map(|suggestion| format!(", or did you mean {suggestion}?")).unwrap_or_default();
+            format!("no rule from {caller} to port {port} of {workload}: add one{suggestion}")
         }
         (Reason::L7Mismatch, _) => format!(
             "a rule of the pair must list {} {}{}",
@@ -185,16 +185,16 @@ fn hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             condition::ALL
                 .iter()
                 .filter_map(|condition| condition.remedy(input))
-                .fold(String::new(), |all, one| format!("{all}, with {one}"))
+                .fold(String::new(), |text, remedy| format!("{text}, with {remedy}"))
         ),
         (Reason::EscapedSlash | Reason::EscapedPercent | Reason::EmptySegment, _) => {
-            let all = Ambiguity::all_in(input.path().unwrap_or_default());
-            let (options, shown): (Vec<_>, Vec<_>) =
-                all.map(|one| (format!("`{}: true`", one.option()), one.shown())).unzip();
+            let ambiguities = Ambiguity::all_in(input.path().unwrap_or_default());
+            let (options, descriptions): (Vec<_>, Vec<_>) =
+                ambiguities.map(|ambiguity| (format!("`{}: true`", ambiguity.option()), ambiguity.description())).unzip();
             format!(
                 "a rule of the pair must have an http block with {}; all others refuse {} in paths",
                 options.join(" and "),
-                shown.join(" and ")
+                descriptions.join(" and ")
             )
         }
         (Reason::BadPath, _) => {

@@ -9,7 +9,7 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
-use super::{Direction, Fields, Input, Phase, is_own_ca};
+use super::{Direction, Fields, Input, Phase, is_local_ca};
 use crate::path::{CanonicalPath, PathError};
 
 /// Why a JSON text is not an input.
@@ -41,20 +41,20 @@ pub enum InputError {
     IcmpAddress,
     /// `peer` is not a canonical SPIFFE ID.
     #[error("peer: {0}")]
-    Peer(nova_proto::ids::InvalidId),
+    Peer(nova_proto::ids::InvalidIdError),
     /// `dest_port` is 0.
     #[error("dest_port is 0")]
     Port,
 }
 
 /// What an input must have where it may have it; all other fields may be absent.
-const NEEDED: [&str; 8] = ["source", "dest_host", "dest_port", "target", "port", "src_ip", "method", "path"];
+const REQUIRED_FIELDS: [&str; 8] = ["source", "dest_host", "dest_port", "target", "port", "src_ip", "method", "path"];
 
 impl TryFrom<Fields> for Input {
     type Error = InputError;
 
     fn try_from(fields: Fields) -> Result<Self, InputError> {
-        let Self(mut fields) = Self(fields).with_own_fields()?;
+        let Self(mut fields) = Self(fields).check_field_presence()?;
         if fields.icmp.is_some() && fields.dest_host.as_ref().is_none_or(|host| host.address().is_none()) {
             return Err(InputError::IcmpAddress);
         }
@@ -69,10 +69,10 @@ impl TryFrom<Fields> for Input {
             peer_dns.map(|name| Host::parse(name)).collect::<Result<_, _>>().map_err(InputError::PeerDns)?;
         let src_ip: Option<IpAddr> =
             fields.src_ip.as_deref().map(str::parse).transpose().map_err(|_| InputError::Address)?;
-        let path = fields.path.as_deref().map(checked_path).transpose()?;
-        fields.peer_dns = names(peer_dns.iter().map(Host::shared));
+        let path = fields.path.as_deref().map(parse_path).transpose()?;
+        fields.peer_dns = names(peer_dns.iter().map(Host::to_arc_str));
         fields.src_ip = src_ip.map(|ip| ip.to_canonical().to_string().into());
-        fields.readings = path.as_ref().and_then(|path| path.readings().cloned());
+        fields.readings = path.as_ref().and_then(|path| path.alternates().cloned());
         fields.path = path.map(|path| path.path().into());
         // As for the policy: to ask for nothing is not to ask.
         fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
@@ -83,31 +83,31 @@ impl TryFrom<Fields> for Input {
 
 impl Input {
     /// Refuses fields of the other direction or another phase, and an input without one that it needs.
-    fn with_own_fields(self) -> Result<Self, InputError> {
+    fn check_field_presence(self) -> Result<Self, InputError> {
         let egress = self.direction() == Direction::Egress;
         let request = self.phase() == Phase::Request;
         let icmp = self.icmp().is_some();
         // Names out of a certificate count under the external CA that verified it, so they never come without one.
-        let outside = !egress && self.peer_ca().is_some_and(|ca| !is_own_ca(ca));
-        let belongs = |name| match name {
+        let has_external_ca = !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca));
+        let is_permitted = |name| match name {
             "source" | "dest_host" => egress,
             "dest_port" => egress && !icmp,
             "icmp" => egress && !request,
             "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
-            "peer_dns" | "peer_cn" => outside,
+            "peer_dns" | "peer_cn" => has_external_ca,
             "jwt" => !egress && request,
             // Method, path, and what else a request brings along.
             _ => request,
         };
-        let texts = Self::TEXTS.into_iter().zip(self.texts().map(|text| text.is_some()));
+        let strings = Self::STRING_FIELDS.into_iter().zip(self.string_fields().map(|text| text.is_some()));
         let others = [
             ("dest_port", self.dest_port().is_some()),
             ("peer_dns", self.0.peer_dns.is_some()),
             ("jwt", self.token().is_some()),
         ];
-        for (name, is_there) in texts.chain(others) {
-            match (is_there, belongs(name)) {
-                (false, true) if NEEDED.contains(&name) => return Err(InputError::Missing(name)),
+        for (name, is_present) in strings.chain(others) {
+            match (is_present, is_permitted(name)) {
+                (false, true) if REQUIRED_FIELDS.contains(&name) => return Err(InputError::Missing(name)),
                 (true, false) => return Err(InputError::Unexpected(name)),
                 _ => {}
             }
@@ -117,14 +117,14 @@ impl Input {
 }
 
 /// The host of an input that is read back.
-pub(super) fn host<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Host>, D::Error> {
-    let text = Option::<Arc<str>>::deserialize(from)?;
+pub(super) fn host<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Host>, D::Error> {
+    let text = Option::<Arc<str>>::deserialize(deserializer)?;
     text.map(|text| Host::parse(&text)).transpose().map_err(|error| D::Error::custom(InputError::Host(error)))
 }
 
 /// Nothing, whatever was written.
-pub(super) fn ignored<'de, D: Deserializer<'de>, T>(from: D) -> Result<Option<T>, D::Error> {
-    IgnoredAny::deserialize(from).map(|_| None)
+pub(super) fn ignored<'de, D: Deserializer<'de>, T>(deserializer: D) -> Result<Option<T>, D::Error> {
+    IgnoredAny::deserialize(deserializer).map(|_| None)
 }
 
 /// A list in its one order; `None` when it is empty.
@@ -133,7 +133,7 @@ pub(super) fn names(names: impl IntoIterator<Item = Arc<str>>) -> Option<Arc<[Ar
     (!sorted.is_empty()).then(|| sorted.into_iter().collect())
 }
 
-fn checked_path(text: &str) -> Result<CanonicalPath, InputError> {
+fn parse_path(text: &str) -> Result<CanonicalPath, InputError> {
     if text == "*" {
         return Ok(CanonicalPath::asterisk());
     }

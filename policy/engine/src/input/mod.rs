@@ -11,20 +11,20 @@ use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
 pub use check::InputError;
-use recorded::KnownHash;
-pub use recorded::{InputHash, LineError, LineFields, Rest};
+use recorded::CachedHash;
+pub use recorded::{InputHash, AuditInputError, AuditFields, InputPatch};
 pub use token::Token;
 
 use nova_model::host::Host;
 
-use crate::path::{CanonicalPath, Readings};
+use crate::path::{CanonicalPath, AlternatePaths};
 
 /// `peer_ca` of a peer that our own trust bundle verified. No external CA may have this name.
-pub const OWN_CA: &str = "spiffe";
+pub const LOCAL_CA: &str = "spiffe";
 
 /// Whether a CA of this name is our own: [`OWN_CA`], or none.
-pub(crate) fn is_own_ca(name: &str) -> bool {
-    name.is_empty() || name == OWN_CA
+pub(crate) fn is_local_ca(name: &str) -> bool {
+    name.is_empty() || name == LOCAL_CA
 }
 
 /// Which way the bytes go, seen from the workload.
@@ -64,7 +64,7 @@ pub enum Phase {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// Verified by the node's own trust bundle.
-    Own(SpiffeId),
+    Local(SpiffeId),
     /// Verified by an external CA of the policy.
     External {
         /// Name of the CA.
@@ -130,13 +130,13 @@ struct Fields {
     path: Option<Arc<str>>,
     /// They follow from the path: what is read back is not believed.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "check::ignored")]
-    readings: Option<Arc<Readings>>,
+    readings: Option<Arc<AlternatePaths>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     upgrade: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     can: Option<Arc<[Arc<str>]>>,
     #[serde(skip)]
-    hash: KnownHash,
+    hash: CachedHash,
 }
 
 impl Input {
@@ -178,13 +178,13 @@ impl Input {
         source_ip: IpAddr,
     ) -> Self {
         let (id, peer_ca) = match peer {
-            Peer::Own(id) => (Some(id), Some(OWN_CA.into())),
+            Peer::Local(id) => (Some(id), Some(LOCAL_CA.into())),
             Peer::External { ca, id } => (Some(id), Some(Arc::clone(ca))),
             Peer::Named { ca, id, .. } => (id.as_ref(), Some(Arc::clone(ca))),
             Peer::Anonymous => (None, None),
         };
         let (peer_dns, peer_cn) = match peer {
-            Peer::Named { dns, cn, .. } => (check::names(dns.iter().map(Host::shared)), cn.clone()),
+            Peer::Named { dns, cn, .. } => (check::names(dns.iter().map(Host::to_arc_str)), cn.clone()),
             _ => (None, None),
         };
         Self(Fields {
@@ -263,7 +263,7 @@ impl Input {
     }
 
     /// The same request without what it brings along, asked by a supervisor that can do nothing special.
-    pub fn bare(&self) -> Self {
+    pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
         Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
     }
@@ -272,7 +272,7 @@ impl Input {
     #[must_use]
     pub fn with_token(self, token: Arc<Token>) -> Self {
         if self.0.direction == Direction::Ingress && self.0.phase == Phase::Request {
-            return self.with(|fields| fields.jwt = Some(token));
+            return self.modify(|fields| fields.jwt = Some(token));
         }
         self
     }
@@ -281,14 +281,14 @@ impl Input {
     #[must_use]
     pub fn with_upgrade(self, protocol: impl Into<Arc<str>>) -> Self {
         let protocol = Some(protocol.into()).filter(|protocol| !protocol.is_empty());
-        if self.0.phase == Phase::Request { self.with(|fields| fields.upgrade = protocol) } else { self }
+        if self.0.phase == Phase::Request { self.modify(|fields| fields.upgrade = protocol) } else { self }
     }
 
     /// Adds the method that the server may execute instead of the request's own. Has no effect outside the request phase.
     #[must_use]
     pub fn with_method_override(self, method: Option<&str>) -> Self {
         if self.0.phase == Phase::Request {
-            self.with(|fields| fields.method_override = method.map(Arc::from))
+            self.modify(|fields| fields.method_override = method.map(Arc::from))
         } else {
             self
         }
@@ -296,40 +296,40 @@ impl Input {
 
     /// The same, asked by a supervisor that can do what some rules need. Without it, those rules grant nothing.
     #[must_use]
-    pub fn with_abilities(self, can: impl IntoIterator<Item = Arc<str>>) -> Self {
-        self.with(|fields| fields.can = check::names(can))
+    pub fn with_features(self, features: impl IntoIterator<Item = Arc<str>>) -> Self {
+        self.modify(|fields| fields.can = check::names(features))
     }
 
     pub(crate) fn with_method(self, method: &str) -> Self {
-        self.with(|fields| fields.method = Some(method.into()))
+        self.modify(|fields| fields.method = Some(method.into()))
     }
 
     pub fn with_path(self, path: &CanonicalPath) -> Self {
-        self.with(|fields| {
+        self.modify(|fields| {
             fields.path = Some(path.path().into());
-            fields.readings = path.readings().cloned();
+            fields.readings = path.alternates().cloned();
         })
     }
 
     /// The same call of a workload from another address. Other inputs have none and stay as they are.
     pub(crate) fn with_source(self, address: IpAddr) -> Self {
         let text = address.to_canonical().to_string().into();
-        if self.0.direction == Direction::Ingress { self.with(|fields| fields.src_ip = Some(text)) } else { self }
+        if self.0.direction == Direction::Ingress { self.modify(|fields| fields.src_ip = Some(text)) } else { self }
     }
 
     /// The same call, with an identity that our own CA verified moved to this trust domain.
-    pub(crate) fn in_domain(self, trust_domain: &str) -> Self {
-        let own = self.peer().filter(|_| self.peer_ca().is_some_and(is_own_ca));
-        let path = own.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
+    pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
+        let local_id = self.peer().filter(|_| self.peer_ca().is_some_and(is_local_ca));
+        let path = local_id.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
         match path.map(|(_, path)| Arc::<str>::from(format!("spiffe://{trust_domain}/{path}"))) {
-            Some(id) => self.with(|fields| fields.peer = Some(id)),
+            Some(id) => self.modify(|fields| fields.peer = Some(id)),
             None => self,
         }
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Fields)) -> Self {
+    fn modify(mut self, change: impl FnOnce(&mut Fields)) -> Self {
         change(&mut self.0);
-        self.0.hash = KnownHash::default();
+        self.0.hash = CachedHash::default();
         self
     }
 
@@ -356,7 +356,7 @@ impl Input {
     }
 
     /// JSON names of the text fields, in the order of [`Input::texts`].
-    pub(crate) const TEXTS: [&'static str; 13] = [
+    pub(crate) const STRING_FIELDS: [&'static str; 13] = [
         "source",
         "target",
         "port",
@@ -373,7 +373,7 @@ impl Input {
     ];
 
     /// The text fields. `dest_port` is a number and has its own accessor; see also [`Input::structures`].
-    pub(crate) fn texts(&self) -> [Option<&Arc<str>>; 13] {
+    pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 13] {
         [
             self.0.source.as_ref(),
             self.0.target.as_ref(),
@@ -382,7 +382,7 @@ impl Input {
             self.0.peer_ca.as_ref(),
             self.0.peer_cn.as_ref(),
             self.0.src_ip.as_ref(),
-            self.0.dest_host.as_ref().map(Host::text),
+            self.0.dest_host.as_ref().map(Host::as_arc_str),
             self.0.icmp.as_ref(),
             self.0.method.as_ref(),
             self.0.method_override.as_ref(),
@@ -392,7 +392,7 @@ impl Input {
     }
 
     /// The fields that are neither text nor number, as JSON. Few inputs have any.
-    pub(crate) fn structures(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
+    pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
         let list = |list: &Arc<[Arc<str>]>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
         let token = self.0.jwt.as_ref().map(|token| token.to_json());
         // Texts and lists of them are always JSON.
@@ -455,7 +455,7 @@ impl Input {
 
     /// What the supervisor can do beyond the ordinary.
     #[must_use]
-    pub fn can(&self) -> &[Arc<str>] {
+    pub fn features(&self) -> &[Arc<str>] {
         self.0.can.as_deref().unwrap_or_default()
     }
 
@@ -502,7 +502,7 @@ impl Input {
     }
 
     /// What else servers read in the path.
-    pub fn other_readings(&self) -> impl Iterator<Item = &str> {
+    pub fn alternate_paths(&self) -> impl Iterator<Item = &str> {
         self.0.readings.iter().flat_map(|readings| readings.values()).flatten().map(String::as_str)
     }
 }
@@ -530,7 +530,7 @@ impl Fields {
             readings: None,
             upgrade: None,
             can: None,
-            hash: KnownHash::default(),
+            hash: CachedHash::default(),
         }
     }
 }

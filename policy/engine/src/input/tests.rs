@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn read(text: &str) -> Result<Input, serde_json::Error> {
+fn parse(text: &str) -> Result<Input, serde_json::Error> {
     serde_json::from_str(text)
 }
 
 #[test]
-fn inputs_that_no_supervisor_writes_are_refused() {
+fn rejects_invalid_inputs() {
     for bad in [
         r#"{}"#,
         r#"{"direction":"sideways","phase":"connect"}"#,
@@ -22,13 +22,13 @@ fn inputs_that_no_supervisor_writes_are_refused() {
         r#"{"direction":"ingress","phase":"connect","target":"x","port":"p","src_ip":"1.1.1.1","peer":"spiffe://a/../b"}"#,
         r#"{"direction":"ingress","phase":"connect","target":"x","port":"p","src_ip":"1.1.1.1","extra":1}"#,
     ] {
-        assert!(read(bad).is_err(), "{bad}");
+        assert!(parse(bad).is_err(), "{bad}");
     }
 }
 
 #[test]
-fn the_json_form_is_stable_and_reads_back() {
-    let peer = Peer::Own(SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("valid"));
+fn round_trips_stable_json() {
+    let peer = Peer::Local(SpiffeId::new("spiffe://dev.invalid/t/t/w/x").expect("valid"));
     let path = CanonicalPath::parse(b"/v1/orders/42?secret=1").expect("valid");
     let input = Input::ingress_request("service-a", "https", &peer, [10, 64, 3, 21].into(), "GET", &path);
     let text = serde_json::to_string(&input).expect("serialises");
@@ -36,7 +36,7 @@ fn the_json_form_is_stable_and_reads_back() {
         text,
         r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://dev.invalid/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.21","method":"GET","path":"/v1/orders/42"}"#
     );
-    assert_eq!(read(&text).expect("reads back"), input);
+    assert_eq!(parse(&text).expect("reads back"), input);
     let host = Host::parse("API.stripe.com.").expect("valid");
     assert_eq!(
         serde_json::to_string(&Input::egress_connect("x", &host, 443)).expect("serialises"),

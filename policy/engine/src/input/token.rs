@@ -35,8 +35,8 @@ impl Token {
             map.insert("subject".to_owned(), (&**subject).into());
         }
         if !self.claims.is_empty() {
-            let values = |all: &Vec<Arc<str>>| all.iter().map(|text| serde_json::Value::from(&**text)).collect();
-            let claims = self.claims.iter().map(|(name, all)| (name.to_string(), values(all)));
+            let values = |list: &Vec<Arc<str>>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
+            let claims = self.claims.iter().map(|(name, list)| (name.to_string(), values(list)));
             map.insert("claims".to_owned(), serde_json::Value::Object(claims.collect()));
         }
         serde_json::Value::Object(map)

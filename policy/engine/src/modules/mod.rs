@@ -4,13 +4,13 @@ mod shape;
 
 use nova_bundle::{BundleError, Manifest};
 
-use crate::modules::shape::Budget;
+use crate::modules::shape::ComplexityBudget;
 
 /// Parses every module and checks its package against the manifest's roots.
 pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result<(), BundleError> {
-    let (mut engine, mut budget) = (regorus::Engine::new(), Budget::default());
+    let (mut engine, mut budget) = (regorus::Engine::new(), ComplexityBudget::default());
     for (name, text) in modules {
-        budget.take(text).map_err(|why| BundleError::Module(name.clone(), why.to_owned()))?;
+        budget.charge(text).map_err(|reason| BundleError::Module(name.clone(), reason.to_owned()))?;
         let package = engine
             .add_policy(name.clone(), text.clone())
             .map_err(|error| BundleError::Module(name.clone(), first_line(&error)))?;

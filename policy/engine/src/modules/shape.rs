@@ -9,34 +9,34 @@ const MAX_BYTES: usize = 1024 * 1024;
 /// How often its tokens may be read, counted as if every bracket had its first element read twice.
 const MAX_READS: u64 = 1 << 19;
 /// Deeper brackets count as this deep: one token there is more than [`MAX_READS`].
-const DEEPEST: usize = 40;
+const MAX_COUNTED_DEPTH: usize = 40;
 /// Most operators and steps of references in one expression, with those of the brackets around it.
 const MAX_CHAIN: usize = 64;
 /// Most signs in a row.
 const MAX_SIGNS: usize = 8;
 /// Words that join what stands before and behind them.
-const JOINING: [&str; 6] = ["in", "or", "and", "with", "as", "else"];
+const INFIX_KEYWORDS: [&str; 6] = ["in", "or", "and", "with", "as", "else"];
 
 /// What is left for the modules of one bundle.
-pub(super) struct Budget {
+pub(super) struct ComplexityBudget {
     bytes: usize,
     reads: u64,
 }
 
-impl Default for Budget {
+impl Default for ComplexityBudget {
     fn default() -> Self {
         Self { bytes: MAX_BYTES, reads: MAX_READS }
     }
 }
 
-impl Budget {
+impl ComplexityBudget {
     /// Takes what one module needs.
-    pub(super) fn take(&mut self, text: &str) -> Result<(), &'static str> {
+    pub(super) fn charge(&mut self, text: &str) -> Result<(), &'static str> {
         self.bytes = self.bytes.checked_sub(text.len()).ok_or("the bundle has more than 1 MiB of Rego")?;
-        let mut shape = Shape::default();
-        for (token, first) in Tokens(text) {
-            shape.add(&token, first)?;
-            let reads = 1 << shape.open.len().min(DEEPEST);
+        let mut expression = ExpressionState::default();
+        for (token, starts_line) in Tokens(text) {
+            expression.add(&token, starts_line)?;
+            let reads = 1 << expression.enclosing.len().min(MAX_COUNTED_DEPTH);
             self.reads =
                 self.reads.checked_sub(reads).ok_or("its brackets nest too deeply, or there is too much of it")?;
         }
@@ -46,40 +46,40 @@ impl Budget {
 
 /// The expression at hand.
 #[derive(Default)]
-struct Shape {
+struct ExpressionState {
     /// Operators of the expressions around each open bracket.
-    open: Vec<usize>,
+    enclosing: Vec<usize>,
     /// Operators at this level.
-    here: usize,
+    current: usize,
     /// The sum of all of them.
     chain: usize,
     signs: usize,
     /// The last token wants something behind it.
-    joins: bool,
+    after_operator: bool,
 }
 
-impl Shape {
-    fn add(&mut self, token: &Token<'_>, first: bool) -> Result<(), &'static str> {
-        let joins = token.joins();
+impl ExpressionState {
+    fn add(&mut self, token: &Token<'_>, starts_line: bool) -> Result<(), &'static str> {
+        let is_operator = token.is_operator();
         // A new line ends an expression, unless it goes on.
-        if first && !joins && !self.joins {
-            self.end();
+        if starts_line && !is_operator && !self.after_operator {
+            self.end_expression();
         }
         match token {
-            Token::Mark(b'[' | b'(' | b'{') => {
-                self.count();
-                self.open.push(std::mem::take(&mut self.here));
+            Token::Punct(b'[' | b'(' | b'{') => {
+                self.count_operator();
+                self.enclosing.push(std::mem::take(&mut self.current));
             }
-            Token::Mark(b']' | b')' | b'}') => {
-                self.end();
-                self.here = self.open.pop().unwrap_or(0);
+            Token::Punct(b']' | b')' | b'}') => {
+                self.end_expression();
+                self.current = self.enclosing.pop().unwrap_or(0);
             }
-            Token::Mark(b',' | b';') => self.end(),
-            _ if joins => self.count(),
+            Token::Punct(b',' | b';') => self.end_expression(),
+            _ if is_operator => self.count_operator(),
             _ => {}
         }
-        self.signs = if matches!(token, Token::Mark(b'-')) { self.signs + 1 } else { 0 };
-        self.joins = joins;
+        self.signs = if matches!(token, Token::Punct(b'-')) { self.signs + 1 } else { 0 };
+        self.after_operator = is_operator;
         match (self.chain > MAX_CHAIN, self.signs > MAX_SIGNS) {
             (true, _) => Err("it has an expression of too many operators"),
             (_, true) => Err("it has a long row of signs"),
@@ -87,30 +87,30 @@ impl Shape {
         }
     }
 
-    fn count(&mut self) {
-        self.here += 1;
+    fn count_operator(&mut self) {
+        self.current += 1;
         self.chain += 1;
     }
 
-    fn end(&mut self) {
-        self.chain -= self.here;
-        self.here = 0;
+    fn end_expression(&mut self) {
+        self.chain -= self.current;
+        self.current = 0;
     }
 }
 
 /// A word, a mark, or a string.
 enum Token<'t> {
     Word(&'t str),
-    Mark(u8),
-    Text,
+    Punct(u8),
+    StringLiteral,
 }
 
 impl Token<'_> {
-    fn joins(&self) -> bool {
+    fn is_operator(&self) -> bool {
         match self {
-            Self::Word(word) => JOINING.contains(word),
-            Self::Mark(mark) => b"+-*/%|&=<>!.:".contains(mark),
-            Self::Text => false,
+            Self::Word(word) => INFIX_KEYWORDS.contains(word),
+            Self::Punct(byte) => b"+-*/%|&=<>!.:".contains(byte),
+            Self::StringLiteral => false,
         }
     }
 }
@@ -122,13 +122,13 @@ impl<'t> Iterator for Tokens<'t> {
     type Item = (Token<'t>, bool);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut first = false;
+        let mut starts_line = false;
         loop {
             let text = self.0.trim_start_matches(|char: char| char.is_ascii_whitespace());
-            first |= self.0[..self.0.len() - text.len()].contains('\n');
+            starts_line |= self.0[..self.0.len() - text.len()].contains('\n');
             match text.strip_prefix('#') {
                 Some(comment) => {
-                    first = true;
+                    starts_line = true;
                     self.0 = comment.split_once('\n').map_or("", |(_, rest)| rest);
                 }
                 None => {
@@ -137,26 +137,26 @@ impl<'t> Iterator for Tokens<'t> {
                 }
             }
         }
-        let mark = self.0.chars().next()?;
+        let next_char = self.0.chars().next()?;
         let is_word = |char: char| char.is_ascii_alphanumeric() || char == '_' || !char.is_ascii();
-        let (token, rest) = match mark {
-            '"' => (Token::Text, behind_string(&self.0[1..])),
-            '`' => (Token::Text, self.0[1..].split_once('`').map_or("", |(_, rest)| rest)),
-            _ if is_word(mark) => {
+        let (token, rest) = match next_char {
+            '"' => (Token::StringLiteral, skip_string(&self.0[1..])),
+            '`' => (Token::StringLiteral, self.0[1..].split_once('`').map_or("", |(_, rest)| rest)),
+            _ if is_word(next_char) => {
                 let end = self.0.find(|char| !is_word(char)).unwrap_or(self.0.len());
                 let (word, rest) = self.0.split_at(end);
                 (Token::Word(word), rest)
             }
             // Every other character is ASCII.
-            _ => (Token::Mark(self.0.as_bytes()[0]), &self.0[1..]),
+            _ => (Token::Punct(self.0.as_bytes()[0]), &self.0[1..]),
         };
         self.0 = rest;
-        Some((token, first))
+        Some((token, starts_line))
     }
 }
 
 /// What follows a string whose first quote is gone.
-fn behind_string(text: &str) -> &str {
+fn skip_string(text: &str) -> &str {
     let mut escaped = false;
     for (index, byte) in text.bytes().enumerate() {
         match byte {
@@ -174,52 +174,52 @@ mod tests {
     use super::*;
 
     fn check(text: &str) -> Result<(), &'static str> {
-        Budget::default().take(text)
+        ComplexityBudget::default().charge(text)
     }
 
-    fn many(text: &str, count: usize) -> String {
+    fn repeat(text: &str, count: usize) -> String {
         text.repeat(count)
     }
 
     #[test]
-    fn brackets_chains_signs_and_sizes_are_bounded() {
+    fn rejects_overly_complex_rego() {
         for bad in [
-            many("[", 20),
-            format!("x := {}", many("{", 60)),
-            format!("x := {}", many("([{", 10)),
-            many("[[[[[[[[[[[[1]]]]]]]]]]]]\n", 1_000),
-            format!("x := {}1", many("-", 9)),
-            format!("x := {}1", many("- # a sign\n", 9)),
-            format!("x := 1{}", many("+1", 70)),
-            format!("x := 1{}", many("+\n1", 70)),
-            format!("x := 1{}", many("\n+ 1", 70)),
-            format!("x := 1{}", many("+ # and\n1", 70)),
-            format!("x := {{1}}{}", many("|{1}", 70)),
-            format!("x if 1{}", many(" in\na", 70)),
-            format!("x := a{}", many("[\n0]", 70)),
-            format!("x := data{}", many(".a", 70)),
-            format!("x := {}", many("(1+1+1+1+1+", 12)),
-            many("a", MAX_BYTES + 1),
+            repeat("[", 20),
+            format!("x := {}", repeat("{", 60)),
+            format!("x := {}", repeat("([{", 10)),
+            repeat("[[[[[[[[[[[[1]]]]]]]]]]]]\n", 1_000),
+            format!("x := {}1", repeat("-", 9)),
+            format!("x := {}1", repeat("- # a sign\n", 9)),
+            format!("x := 1{}", repeat("+1", 70)),
+            format!("x := 1{}", repeat("+\n1", 70)),
+            format!("x := 1{}", repeat("\n+ 1", 70)),
+            format!("x := 1{}", repeat("+ # and\n1", 70)),
+            format!("x := {{1}}{}", repeat("|{1}", 70)),
+            format!("x if 1{}", repeat(" in\na", 70)),
+            format!("x := a{}", repeat("[\n0]", 70)),
+            format!("x := data{}", repeat(".a", 70)),
+            format!("x := {}", repeat("(1+1+1+1+1+", 12)),
+            repeat("a", MAX_BYTES + 1),
         ] {
             assert!(check(&bad).is_err(), "{}", &bad[..bad.len().min(60)]);
         }
     }
 
     #[test]
-    fn ordinary_rego_passes_and_texts_are_not_looked_into() {
+    fn accepts_ordinary_rego_and_skips_strings() {
         let rule = "x if {\n\tsome y in input.z[_].a\n\ty == {\"a\": [1, 2, {\"b\": f(y)}]}\n}\n\n";
         for good in [
             crate::REGO.to_owned(),
-            format!("x := \"{}\"\ny := `{}`\n# {}\n", many("[", 100), many("[", 100), many("-", 100)),
-            format!("x := \"\\\"{}\"", many("[", 100)),
-            many(rule, 300),
-            many("x := a.b.c + 1\n", 1_000),
-            format!("x := [{}]", many("a.b + 1, ", 1_000)),
-            format!("x if {{\n{}}}\n", many("\ta.b == 1\n", 1_000)),
+            format!("x := \"{}\"\ny := `{}`\n# {}\n", repeat("[", 100), repeat("[", 100), repeat("-", 100)),
+            format!("x := \"\\\"{}\"", repeat("[", 100)),
+            repeat(rule, 300),
+            repeat("x := a.b.c + 1\n", 1_000),
+            format!("x := [{}]", repeat("a.b + 1, ", 1_000)),
+            format!("x if {{\n{}}}\n", repeat("\ta.b == 1\n", 1_000)),
         ] {
             assert_eq!(check(&good), Ok(()), "{}", &good[..good.len().min(60)]);
         }
-        let mut budget = Budget::default();
-        assert!((0..100).any(|_| budget.take(&many(rule, 300)).is_err()), "all modules share it");
+        let mut budget = ComplexityBudget::default();
+        assert!((0..100).any(|_| budget.charge(&repeat(rule, 300)).is_err()), "all modules share it");
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CanonicalPath, Escapes, PathError, check_segments, hex_pair, spelled};
+use super::{CanonicalPath, EscapeMode, PathError, check_segments, hex_pair, normalize_encoding};
 
 /// An escaped slash as a canonical path spells it.
 pub(crate) const ESCAPED_SLASH: &str = "%2F";
@@ -24,7 +24,7 @@ pub enum Ambiguity {
 
 /// What else servers read in a path, by the [`Ambiguity::option`] of the rules that accept it. An escaped slash has no other
 /// reading here: no path passes in which that would matter to more than the segment itself.
-pub type Readings = BTreeMap<&'static str, Vec<String>>;
+pub type AlternatePaths = BTreeMap<&'static str, Vec<String>>;
 
 impl Ambiguity {
     /// All of them.
@@ -43,7 +43,7 @@ impl Ambiguity {
 
     /// How it is written in texts for people.
     #[must_use]
-    pub fn shown(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Literal => "dot segments and unsafe escapes",
             Self::EscapedSlash => "%2F",
@@ -58,7 +58,7 @@ impl Ambiguity {
         match self {
             Self::Literal => CanonicalPath::literal(path.as_bytes()).is_some(),
             Self::EscapedSlash => path.contains(ESCAPED_SLASH),
-            Self::EscapedPercent => is_escaped_twice(path),
+            Self::EscapedPercent => is_double_encoded(path),
             Self::EmptySegment => path.contains("//"),
         }
     }
@@ -70,44 +70,44 @@ impl Ambiguity {
 }
 
 /// The other readings of a path whose spelling is canonical; none for nearly all.
-pub(super) fn readings(path: &str) -> Result<Option<Arc<Readings>>, PathError> {
-    let mut readings = Readings::new();
-    if is_escaped_twice(path) {
-        readings.insert(Ambiguity::EscapedPercent.option(), vec![decoded_once_more(path)?]);
+pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>, PathError> {
+    let mut alternates = AlternatePaths::new();
+    if is_double_encoded(path) {
+        alternates.insert(Ambiguity::EscapedPercent.option(), vec![decode_again(path)?]);
     }
     if path.contains("//") {
-        let merged = readings.values().flatten().map(String::as_str).chain([path]).map(merged).collect();
-        readings.insert(Ambiguity::EmptySegment.option(), merged);
+        let merged = alternates.values().flatten().map(String::as_str).chain([path]).map(merge_slashes).collect();
+        alternates.insert(Ambiguity::EmptySegment.option(), merged);
     }
-    Ok((!readings.is_empty()).then(|| Arc::new(readings)))
+    Ok((!alternates.is_empty()).then(|| Arc::new(alternates)))
 }
 
 /// Looks at the canonical text, because the digits of the inner escape may have been escaped themselves.
-fn is_escaped_twice(path: &str) -> bool {
-    path.match_indices("%25").any(|(at, _)| hex_pair(&path.as_bytes()[at + 3..]).is_some())
+fn is_double_encoded(path: &str) -> bool {
+    path.match_indices("%25").any(|(offset, _)| hex_pair(&path.as_bytes()[offset + 3..]).is_some())
 }
 
 /// What a server reads that decodes twice, in canonical spelling. Nothing that leads elsewhere or ends a path may come out.
-fn decoded_once_more(path: &str) -> Result<String, PathError> {
+fn decode_again(path: &str) -> Result<String, PathError> {
     let mut inner = String::with_capacity(path.len());
     let mut rest = path;
-    while let Some(at) = rest.find("%25") {
-        let (before, after) = (&rest[..at], &rest[at + 3..]);
+    while let Some(offset) = rest.find("%25") {
+        let (before, after) = (&rest[..offset], &rest[offset + 3..]);
         inner.push_str(before);
         inner.push_str(if hex_pair(after.as_bytes()).is_some() { "%" } else { "%25" });
         rest = after;
     }
     inner.push_str(rest);
-    let read = spelled(inner.as_bytes(), Escapes::Strict).map_err(|_| PathError::DoubleEscape)?;
-    let slashes = |path: &str| path.matches(ESCAPED_SLASH).count();
-    let leads_elsewhere = is_escaped_twice(&read) || slashes(&read) != slashes(path) || check_segments(&read).is_err();
-    if leads_elsewhere { Err(PathError::DoubleEscape) } else { Ok(read) }
+    let decoded = normalize_encoding(inner.as_bytes(), EscapeMode::Strict).map_err(|_| PathError::DoubleEscape)?;
+    let count_slashes = |path: &str| path.matches(ESCAPED_SLASH).count();
+    let is_unsafe = is_double_encoded(&decoded) || count_slashes(&decoded) != count_slashes(path) || check_segments(&decoded).is_err();
+    if is_unsafe { Err(PathError::DoubleEscape) } else { Ok(decoded) }
 }
 
-fn merged(path: &str) -> String {
-    path.chars().fold(String::with_capacity(path.len()), |mut merged, letter| {
-        if letter != '/' || !merged.ends_with('/') {
-            merged.push(letter);
+fn merge_slashes(path: &str) -> String {
+    path.chars().fold(String::with_capacity(path.len()), |mut merged, c| {
+        if c != '/' || !merged.ends_with('/') {
+            merged.push(c);
         }
         merged
     })

@@ -19,13 +19,13 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use self::ambiguity::{Ambiguity, Readings};
-use self::ambiguity::{ESCAPED_SLASH, readings};
+pub use self::ambiguity::{Ambiguity, AlternatePaths};
+use self::ambiguity::{ESCAPED_SLASH, find_alternates};
 
 /// Longest path accepted, in bytes, as it came and in its canonical form. Common servers stop at the same size.
-pub const MAX_PATH: usize = 8 * 1024;
+pub const MAX_PATH_LEN: usize = 8 * 1024;
 /// Longest query accepted, in bytes. It is only carried, never matched.
-pub const MAX_QUERY: usize = 32 * 1024;
+pub const MAX_QUERY_LEN: usize = 32 * 1024;
 
 /// Why a request target is refused. All of these are answered with 400.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -34,10 +34,10 @@ pub enum PathError {
     #[error("the target does not start with '/'")]
     NotOriginForm,
     /// Longer than [`MAX_PATH`].
-    #[error("the path is longer than {MAX_PATH} bytes")]
+    #[error("the path is longer than {MAX_PATH_LEN} bytes")]
     TooLong,
     /// Longer than [`MAX_QUERY`].
-    #[error("the query is longer than {MAX_QUERY} bytes")]
+    #[error("the query is longer than {MAX_QUERY_LEN} bytes")]
     QueryTooLong,
     /// A byte that no client has a reason to send raw: control, space, non-ASCII or one of `\ < >`.
     #[error("the path has a character that is not allowed in a path")]
@@ -50,7 +50,7 @@ pub enum PathError {
     Fragment,
     /// `%` that is not followed by two hex digits.
     #[error("a percent escape is broken")]
-    BrokenEscape,
+    InvalidEscape,
     /// An escaped control character.
     #[error("a control character is escaped in the path")]
     EscapedControl,
@@ -83,7 +83,7 @@ impl PathError {
             Self::ForbiddenByte => "forbidden_byte",
             Self::ForbiddenQueryByte => "forbidden_query_byte",
             Self::Fragment => "fragment",
-            Self::BrokenEscape => "broken_escape",
+            Self::InvalidEscape => "broken_escape",
             Self::EscapedControl => "escaped_control",
             Self::EscapedSeparator => "escaped_separator",
             Self::DoubleEscape => "double_escape",
@@ -95,17 +95,17 @@ impl PathError {
 
     /// The same with the place in `target` that it is about, in characters from 1.
     #[must_use]
-    pub fn in_words(self, target: &[u8]) -> String {
-        let Some(at) = place::of(self, target) else { return self.to_string() };
-        let byte = target.get(at).copied().unwrap_or_default();
-        let shown = match self {
+    pub fn describe_with_position(self, target: &[u8]) -> String {
+        let Some(offset) = place::find(self, target) else { return self.to_string() };
+        let byte = target.get(offset).copied().unwrap_or_default();
+        let byte_label = match self {
             Self::ForbiddenByte | Self::ForbiddenQueryByte if byte.is_ascii_graphic() => {
                 format!("{}, ", char::from(byte))
             }
             Self::ForbiddenByte | Self::ForbiddenQueryByte => format!("0x{byte:02X}, "),
             _ => String::new(),
         };
-        format!("{self} ({shown}character {})", at + 1)
+        format!("{self} ({byte_label}character {})", offset + 1)
     }
 }
 
@@ -114,7 +114,7 @@ impl PathError {
 pub struct CanonicalPath {
     text: String,
     path_len: usize,
-    readings: Option<Arc<Readings>>,
+    alternates: Option<Arc<AlternatePaths>>,
 }
 
 impl CanonicalPath {
@@ -124,17 +124,17 @@ impl CanonicalPath {
     /// When two servers could disagree on what the target means: see [`PathError`].
     pub fn parse(target: &[u8]) -> Result<Self, PathError> {
         let (path, query) = match target.iter().position(|byte| *byte == b'?') {
-            Some(at) => (&target[..at], Some(&target[at + 1..])),
+            Some(offset) => (&target[..offset], Some(&target[offset + 1..])),
             None => (target, None),
         };
-        let mut text = canonical_text(path)?;
-        let readings = readings(&text)?;
+        let mut text = canonicalize(path)?;
+        let alternates = find_alternates(&text)?;
         let path_len = text.len();
         if let Some(query) = query {
             text.push('?');
-            text.push_str(checked_query(query)?);
+            text.push_str(validate_query(query)?);
         }
-        Ok(Self { text, path_len, readings })
+        Ok(Self { text, path_len, alternates })
     }
 
     /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes is
@@ -147,23 +147,23 @@ impl CanonicalPath {
         if !may_differ || path.first() != Some(&b'/') {
             return None;
         }
-        let mut text = spelled(path, Escapes::Literal).ok().filter(|text| text.len() <= MAX_PATH)?;
+        let mut text = normalize_encoding(path, EscapeMode::Literal).ok().filter(|text| text.len() <= MAX_PATH_LEN)?;
         if Self::parse(text.as_bytes()).is_ok_and(|strict| strict.text == text) {
             return None;
         }
         let path_len = text.len();
         if let Some(query) = parts.next() {
-            text.extend(["?", checked_query(query).ok()?]);
+            text.extend(["?", validate_query(query).ok()?]);
         }
-        let readings = Readings::from([(Ambiguity::Literal.option(), Vec::new())]);
-        Some(Self { text, path_len, readings: Some(Arc::new(readings)) })
+        let alternates = AlternatePaths::from([(Ambiguity::Literal.option(), Vec::new())]);
+        Some(Self { text, path_len, alternates: Some(Arc::new(alternates)) })
     }
 
     /// The target `*` of `OPTIONS *`. The caller makes sure that the method is OPTIONS; only a rule that lists `*`
     /// itself matches it.
     #[must_use]
     pub fn asterisk() -> Self {
-        Self { text: "*".to_owned(), path_len: 1, readings: None }
+        Self { text: "*".to_owned(), path_len: 1, alternates: None }
     }
 
     /// The path alone: what rules are matched against.
@@ -174,8 +174,8 @@ impl CanonicalPath {
 
     /// What else servers read in it, if anything.
     #[must_use]
-    pub fn readings(&self) -> Option<&Arc<Readings>> {
-        self.readings.as_ref()
+    pub fn alternates(&self) -> Option<&Arc<AlternatePaths>> {
+        self.alternates.as_ref()
     }
 
     /// Exactly the bytes to forward.
@@ -185,15 +185,15 @@ impl CanonicalPath {
     }
 }
 
-fn canonical_text(path: &[u8]) -> Result<String, PathError> {
+fn canonicalize(path: &[u8]) -> Result<String, PathError> {
     if path.first() != Some(&b'/') {
         return Err(PathError::NotOriginForm);
     }
-    if path.len() > MAX_PATH {
+    if path.len() > MAX_PATH_LEN {
         return Err(PathError::TooLong);
     }
-    let text = without_single_dots(spelled(path, Escapes::Strict)?);
-    if text.len() > MAX_PATH {
+    let text = remove_single_dots(normalize_encoding(path, EscapeMode::Strict)?);
+    if text.len() > MAX_PATH_LEN {
         return Err(PathError::TooLong);
     }
     check_segments(&text)?;
@@ -202,20 +202,20 @@ fn canonical_text(path: &[u8]) -> Result<String, PathError> {
 
 /// Whether escaped backslashes and control characters other than NUL are accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Escapes {
+enum EscapeMode {
     Strict,
     Literal,
 }
 
 /// A path with every character in its one spelling.
-fn spelled(path: &[u8], escapes: Escapes) -> Result<String, PathError> {
+fn normalize_encoding(path: &[u8], escapes: EscapeMode) -> Result<String, PathError> {
     let mut text = String::with_capacity(path.len());
     let mut rest = path;
     while let Some((&byte, after)) = rest.split_first() {
         rest = match byte {
             b'#' => return Err(PathError::Fragment),
-            b'%' => push_escape(&mut text, after, escapes)?,
-            _ if is_left_raw(byte) => {
+            b'%' => normalize_escape(&mut text, after, escapes)?,
+            _ if is_commonly_unescaped(byte) => {
                 push_escaped(&mut text, byte);
                 after
             }
@@ -230,11 +230,11 @@ fn spelled(path: &[u8], escapes: Escapes) -> Result<String, PathError> {
 }
 
 /// Handles what follows a `%` and returns the bytes behind the escape.
-fn push_escape<'a>(text: &mut String, after: &'a [u8], escapes: Escapes) -> Result<&'a [u8], PathError> {
-    let value = hex_pair(after).ok_or(PathError::BrokenEscape)?;
+fn normalize_escape<'a>(text: &mut String, after: &'a [u8], escapes: EscapeMode) -> Result<&'a [u8], PathError> {
+    let value = hex_pair(after).ok_or(PathError::InvalidEscape)?;
     let rest = &after[2..];
     match value {
-        0x01..=0x1f | 0x7f | b'\\' if escapes == Escapes::Literal => {}
+        0x01..=0x1f | 0x7f | b'\\' if escapes == EscapeMode::Literal => {}
         0x00..=0x1f | 0x7f => return Err(PathError::EscapedControl),
         b'\\' => return Err(PathError::EscapedSeparator),
         _ if is_overlong(value, rest) => return Err(PathError::OverlongEscape),
@@ -256,22 +256,22 @@ fn push_escaped(text: &mut String, value: u8) {
 }
 
 /// RFC 3986 section 5.2.4 for the segments that lead nowhere.
-fn without_single_dots(text: String) -> String {
+fn remove_single_dots(text: String) -> String {
     if !text.contains("/./") && !text.ends_with("/.") {
         return text;
     }
-    let mut kept = String::with_capacity(text.len());
+    let mut output = String::with_capacity(text.len());
     let mut segments = text[1..].split('/').peekable();
     while let Some(segment) = segments.next() {
         let is_dot = segment == ".";
         if !is_dot || segments.peek().is_none() {
-            kept.push('/');
+            output.push('/');
         }
         if !is_dot {
-            kept.push_str(segment);
+            output.push_str(segment);
         }
     }
-    kept
+    output
 }
 
 /// Whether `first` and the escape behind it begin a sequence that stands for a character of fewer bytes.
@@ -281,21 +281,21 @@ fn is_overlong(first: u8, rest: &[u8]) -> bool {
 }
 
 fn check_segments(path: &str) -> Result<(), PathError> {
-    if path.split('/').map(name_of).any(is_dots) {
+    if path.split('/').map(segment_name).any(is_dot_segment) {
         return Err(PathError::DotSegment);
     }
-    if Ambiguity::EscapedSlash.is_in(path) { check_pieces(path) } else { Ok(()) }
+    if Ambiguity::EscapedSlash.is_in(path) { check_encoded_slashes(path) } else { Ok(()) }
 }
 
 /// The same with the escaped slashes as separators. Here nothing may be empty, neither the end nor what is left of a piece
 /// without its parameters: a server that strips those first finds `//` where another one does not.
-fn check_pieces(path: &str) -> Result<(), PathError> {
+fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
     let segments = path[1..].split('/').filter(|segment| segment.contains(ESCAPED_SLASH));
-    for name in segments.flat_map(|segment| segment.split(ESCAPED_SLASH)).map(name_of) {
+    for name in segments.flat_map(|segment| segment.split(ESCAPED_SLASH)).map(segment_name) {
         if name.is_empty() {
             return Err(PathError::EmptySegment);
         }
-        if is_dots(name) {
+        if is_dot_segment(name) {
             return Err(PathError::DotSegment);
         }
     }
@@ -304,17 +304,17 @@ fn check_pieces(path: &str) -> Result<(), PathError> {
 
 /// What is left of a segment for servers that strip its parameters before they resolve dots, where `%3B` is such a `;` for
 /// those that decode first, and for servers that drop spaces at the end of a name.
-fn name_of(segment: &str) -> &str {
+fn segment_name(segment: &str) -> &str {
     let head = segment.split(';').next().unwrap_or_default();
     head.split("%3B").next().unwrap_or_default().trim_end_matches("%20")
 }
 
-fn is_dots(name: &str) -> bool {
+fn is_dot_segment(name: &str) -> bool {
     matches!(name, "." | "..")
 }
 
-fn checked_query(query: &[u8]) -> Result<&str, PathError> {
-    if query.len() > MAX_QUERY {
+fn validate_query(query: &[u8]) -> Result<&str, PathError> {
+    if query.len() > MAX_QUERY_LEN {
         return Err(PathError::QueryTooLong);
     }
     if query.contains(&b'#') {
@@ -331,7 +331,7 @@ fn is_path_byte(byte: u8) -> bool {
 }
 
 /// What browsers and libraries send as it is, and every server reads as it reads the escape.
-fn is_left_raw(byte: u8) -> bool {
+fn is_commonly_unescaped(byte: u8) -> bool {
     b"\"^`{|}".contains(&byte)
 }
 

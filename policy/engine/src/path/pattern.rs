@@ -28,13 +28,13 @@ pub enum PatternError {
     Glob(String),
     /// The text can never equal a request's path.
     #[error("{0:?} can match no request: {1}")]
-    NotAPath(String, #[source] PathError),
+    InvalidPath(String, #[source] PathError),
     /// The text is not in canonical spelling.
     #[error("{0:?} can match no request: its canonical form is {1:?}")]
     NotCanonical(String, String),
     /// Servers read the text in two ways, and a rule has to match both.
     #[error("{0:?} would match one reading of a request alone: write '*' or '**' for the part with {1}")]
-    OneReading(String, &'static str),
+    Ambiguous(String, &'static str),
 }
 
 impl PathPattern {
@@ -46,17 +46,17 @@ impl PathPattern {
         if text == "*" {
             return Ok(Self::Exact(text.to_owned()));
         }
-        let (base, open) = match text.strip_suffix("/**") {
+        let (base, is_prefix) = match text.strip_suffix("/**") {
             Some(base) => (base, true),
             None => (text, false),
         };
-        let bad_glob = |segment: &str| segment != "*" && segment.contains(['*', '?', '[', ']', '{', '}']);
-        if base.split('/').any(bad_glob) {
+        let is_invalid_glob = |segment: &str| segment != "*" && segment.contains(['*', '?', '[', ']', '{', '}']);
+        if base.split('/').any(is_invalid_glob) {
             return Err(PatternError::Glob(text.to_owned()));
         }
-        check_canonical(text, base, open)?;
+        check_canonical(text, base, is_prefix)?;
         let segments = || base.trim_start_matches('/').split('/').map(str::to_owned).collect();
-        Ok(match (base.split('/').any(|segment| segment == "*"), open) {
+        Ok(match (base.split('/').any(|segment| segment == "*"), is_prefix) {
             (false, false) => Self::Exact(base.to_owned()),
             (false, true) => Self::Prefix(format!("{base}/")),
             (true, false) => Self::Segments(segments()),
@@ -68,7 +68,7 @@ impl PathPattern {
     pub(crate) fn has_escaped_slash(&self) -> bool {
         match self {
             Self::Exact(text) | Self::Prefix(text) => Ambiguity::EscapedSlash.is_in(text),
-            Self::Segments(all) | Self::SegmentsPrefix(all) => all.iter().any(|one| Ambiguity::EscapedSlash.is_in(one)),
+            Self::Segments(segments) | Self::SegmentsPrefix(segments) => segments.iter().any(|segment| Ambiguity::EscapedSlash.is_in(segment)),
         }
     }
 
@@ -85,11 +85,11 @@ impl PathPattern {
 }
 
 /// Compares segment by segment; `open` wants at least one segment behind the pattern. The target `*` has no segments.
-pub fn segments_match(pattern: &[String], path: &str, open: bool) -> bool {
+pub fn segments_match(pattern: &[String], path: &str, is_prefix: bool) -> bool {
     let Some(inner) = path.strip_prefix('/') else { return false };
     let parts: Vec<&str> = inner.split('/').collect();
-    let length = if open { parts.len() > pattern.len() } else { parts.len() == pattern.len() };
-    length && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
+    let length_matches = if is_prefix { parts.len() > pattern.len() } else { parts.len() == pattern.len() };
+    length_matches && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
 }
 
 /// A segment that `*` may stand for: parameters are text that some servers strip, so `*` never covers them.
@@ -97,20 +97,20 @@ fn is_plain_segment(segment: &str) -> bool {
     !segment.is_empty() && !segment.contains(';') && !segment.contains("%3B")
 }
 
-fn check_canonical(text: &str, base: &str, open: bool) -> Result<(), PatternError> {
-    if open && base.is_empty() {
+fn check_canonical(text: &str, base: &str, is_prefix: bool) -> Result<(), PatternError> {
+    if is_prefix && base.is_empty() {
         return Ok(());
     }
     let sample =
         base.split('/').map(|segment| if segment == "*" { "x" } else { segment }).collect::<Vec<_>>().join("/");
-    let sample = if open { format!("{sample}/") } else { sample };
+    let sample = if is_prefix { format!("{sample}/") } else { sample };
     let canonical =
-        CanonicalPath::parse(sample.as_bytes()).map_err(|error| PatternError::NotAPath(text.to_owned(), error))?;
+        CanonicalPath::parse(sample.as_bytes()).map_err(|error| PatternError::InvalidPath(text.to_owned(), error))?;
     if canonical.path_and_query() != sample {
         return Err(PatternError::NotCanonical(text.to_owned(), canonical.path().to_owned()));
     }
     if let Some(ambiguity) = Ambiguity::all_in(&sample).find(|ambiguity| *ambiguity != Ambiguity::EscapedSlash) {
-        return Err(PatternError::OneReading(text.to_owned(), ambiguity.shown()));
+        return Err(PatternError::Ambiguous(text.to_owned(), ambiguity.description()));
     }
     Ok(())
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_globs_and_paths_that_never_match_are_refused() {
+    fn rejects_unsupported_or_unmatchable_patterns() {
         for bad in [
             "",
             "v1",
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_match_what_the_design_says() {
+    fn matches_patterns() {
         for (pattern, path, want) in [
             ("/v1/orders/**", "/v1/orders/42", true),
             ("/v1/orders/**", "/v1/orders/", true),

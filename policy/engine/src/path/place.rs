@@ -1,27 +1,27 @@
 //! Where in a refused target the fault is. Looked for only when somebody is told.
 
-use super::{CanonicalPath, Escapes, PathError, is_path_byte, push_escape};
+use super::{CanonicalPath, EscapeMode, PathError, is_path_byte, normalize_escape};
 
 /// The first byte of what `error` is about; none when it is about the whole.
-pub(super) fn of(error: PathError, target: &[u8]) -> Option<usize> {
+pub(super) fn find(error: PathError, target: &[u8]) -> Option<usize> {
     let path = target.split(|&byte| byte == b'?').next().unwrap_or_default();
     match error {
         PathError::NotOriginForm | PathError::TooLong | PathError::QueryTooLong => None,
         PathError::Fragment => target.iter().position(|&byte| byte == b'#'),
         PathError::ForbiddenByte => path.iter().position(|&byte| !is_path_byte(byte)),
         PathError::ForbiddenQueryByte => target.iter().position(|byte| !byte.is_ascii_graphic()),
-        PathError::BrokenEscape
+        PathError::InvalidEscape
         | PathError::EscapedControl
         | PathError::EscapedSeparator
         | PathError::OverlongEscape => (0..path.len())
-            .filter(|&at| path[at] == b'%')
-            .find(|&at| push_escape(&mut String::new(), &path[at + 1..], Escapes::Strict).err() == Some(error)),
-        PathError::DoubleEscape | PathError::DotSegment | PathError::EmptySegment => segment(error, path),
+            .filter(|&offset| path[offset] == b'%')
+            .find(|&offset| normalize_escape(&mut String::new(), &path[offset + 1..], EscapeMode::Strict).err() == Some(error)),
+        PathError::DoubleEscape | PathError::DotSegment | PathError::EmptySegment => find_segment(error, path),
     }
 }
 
 /// The segment that is refused by itself.
-fn segment(error: PathError, path: &[u8]) -> Option<usize> {
+fn find_segment(error: PathError, path: &[u8]) -> Option<usize> {
     let mut start = 1;
     for segment in path.get(1..)?.split(|&byte| byte == b'/') {
         if CanonicalPath::parse(&[b"/", segment].concat()).err() == Some(error) {

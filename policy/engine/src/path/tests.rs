@@ -9,7 +9,7 @@ fn parse(target: &str) -> Result<CanonicalPath, PathError> {
 }
 
 #[test]
-fn every_ambiguous_target_is_refused_with_its_own_code() {
+fn rejects_unsafe_targets_with_code() {
     for (target, code) in [
         ("", "not_origin_form"),
         ("v1", "not_origin_form"),
@@ -92,18 +92,18 @@ fn every_ambiguous_target_is_refused_with_its_own_code() {
     ] {
         assert_eq!(parse(target).map_err(PathError::code), Err(code), "{target:?}");
     }
-    assert_eq!(CanonicalPath::parse(&[b'/'; MAX_PATH + 1]), Err(PathError::TooLong));
+    assert_eq!(CanonicalPath::parse(&[b'/'; MAX_PATH_LEN + 1]), Err(PathError::TooLong));
     assert_eq!(
-        parse(&format!("/{}", "|".repeat(MAX_PATH / 2))),
+        parse(&format!("/{}", "|".repeat(MAX_PATH_LEN / 2))),
         Err(PathError::TooLong),
         "it is longer when it is escaped"
     );
-    let long = format!("/?{}", "q".repeat(MAX_QUERY + 1));
+    let long = format!("/?{}", "q".repeat(MAX_QUERY_LEN + 1));
     assert_eq!(parse(&long), Err(PathError::QueryTooLong));
 }
 
 #[test]
-fn only_the_spelling_of_escapes_is_normalised() {
+fn normalizes_only_encoding() {
     for (target, path, forwarded) in [
         ("/", "/", "/"),
         ("/v1/%6Frders/42", "/v1/orders/42", "/v1/orders/42"),
@@ -135,7 +135,7 @@ fn only_the_spelling_of_escapes_is_normalised() {
 }
 
 #[test]
-fn a_refusal_says_where_in_the_target_it_found_what() {
+fn reports_error_position() {
     for (target, want) in [
         ("/v1/a/../b", "the path has a dot segment (character 7)"),
         ("/v1/a%2f/b", "the path has an empty segment (character 5)"),
@@ -149,13 +149,13 @@ fn a_refusal_says_where_in_the_target_it_found_what() {
         ("/a//b/%2F", "the path has an empty segment (character 7)"),
         ("v1", "the target does not start with '/'"),
     ] {
-        assert_eq!(parse(target).expect_err(target).in_words(target.as_bytes()), want);
+        assert_eq!(parse(target).expect_err(target).describe_with_position(target.as_bytes()), want);
     }
 }
 
 #[test]
-fn what_servers_read_in_more_than_one_way_stays_and_every_reading_is_known() {
-    for (target, path, readings) in [
+fn lists_alternates_of_ambiguous_paths() {
+    for (target, path, alternates) in [
         ("/t/ts=00%253a00/p", "/t/ts=00%253a00/p", r#"{"encoded_percent":["/t/ts=00%3A00/p"]}"#),
         ("/a%2525/%25%34%31b", "/a%2525/%2541b", r#"{"encoded_percent":["/a%25/Ab"]}"#),
         ("/b/a///b//", "/b/a///b//", r#"{"empty_segments":["/b/a/b/"]}"#),
@@ -166,7 +166,7 @@ fn what_servers_read_in_more_than_one_way_stays_and_every_reading_is_known() {
     ] {
         let parsed = parse(target).expect(target);
         assert_eq!(parsed.path(), path);
-        assert_eq!(serde_json::to_string(&parsed.readings()).expect("JSON"), readings, "{target}");
+        assert_eq!(serde_json::to_string(&parsed.alternates()).expect("JSON"), alternates, "{target}");
     }
 }
 
@@ -220,13 +220,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
     #[test]
-    fn an_accepted_path_is_stable_and_no_backend_leaves_its_prefix(
+    fn is_idempotent_and_stays_in_prefix(
         pieces in proptest::collection::vec(hostile_piece(), 1..8), under_orders: bool,
     ) {
         let target = format!("{}{}", if under_orders { "/v1/orders/" } else { "/" }, pieces.concat());
         let Ok(first) = parse(&target) else { return Ok(()) };
-        let again = parse(first.path_and_query());
-        prop_assert_eq!(Ok(&first), again.as_ref());
+        let reparsed = parse(first.path_and_query());
+        prop_assert_eq!(Ok(&first), reparsed.as_ref());
         // Read as separators, its escaped slashes leave a path that would be accepted as well.
         let separated = parse(&first.path().replace(ESCAPED_SLASH, "/"));
         prop_assert!(separated.is_ok(), "{}: {separated:?}", first.path());
@@ -235,14 +235,14 @@ proptest! {
                 (0, false, false, true), (1, false, false, true), (2, false, false, true), (1, true, false, true),
                 (2, true, true, true), (1, false, false, false),
             ] {
-                let seen = naive_backend(first.path(), decodes, strip, backslash, merge);
-                prop_assert!(seen.starts_with("/v1/orders"), "{} became {}", first.path(), seen);
+                let resolved = naive_backend(first.path(), decodes, strip, backslash, merge);
+                prop_assert!(resolved.starts_with("/v1/orders"), "{} became {}", first.path(), resolved);
             }
         }
     }
 
     #[test]
-    fn any_bytes_are_refused_or_printable(bytes: Vec<u8>) {
+    fn accepts_only_printable_bytes(bytes: Vec<u8>) {
         if let Ok(path) = CanonicalPath::parse(&bytes) {
             prop_assert!(path.path_and_query().bytes().all(|byte| byte.is_ascii_graphic()));
         }

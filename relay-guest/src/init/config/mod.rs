@@ -15,19 +15,19 @@ use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ConfigError, Dependency, EgressSocket, Ingress, Link, token_hex};
+use crate::config::{ConfigError, Dependency, EgressSocket, IngressTarget, HostLink, token_hex};
 use crate::relay::config::{RelayConfig, default_max_connections, default_socket_dir};
 pub(crate) use check::are_nested;
 
 /// Longest file that is read, in bytes.
-const LONGEST: u64 = 1 << 20;
+const MAX_CONFIG_SIZE: u64 = 1 << 20;
 /// File name of the egress socket that is the proxy.
 const PROXY_SOCKET: &str = "egress.sock";
 
 /// What happens when the relay of a service has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AtEnd {
+pub enum ExitAction {
     /// The machine is powered off: its containers have no way in or out any more.
     PowerOff,
     /// nova-init ends, and whoever started it knows what to do.
@@ -46,7 +46,7 @@ pub struct GuestConfig {
     #[serde(with = "token_hex")]
     pub boot_token: BootToken,
     /// The way to the host.
-    pub link: Link,
+    pub link: HostLink,
     /// Where the supervisor's instances listen, slot A first.
     pub host_ports: Vec<u32>,
     /// Where the relay listens for the supervisor.
@@ -57,7 +57,7 @@ pub struct GuestConfig {
     pub proxy_port: u16,
     /// What the supervisor may reach.
     #[serde(default)]
-    pub ingress: Vec<Ingress>,
+    pub ingress: Vec<IngressTarget>,
     /// Folder of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
@@ -96,7 +96,7 @@ pub struct GuestConfig {
     pub command: Vec<String>,
     /// What a service does when its relay has ended; without it a machine is powered off, and a process guest exits.
     #[serde(default)]
-    pub at_end: Option<AtEnd>,
+    pub at_end: Option<ExitAction>,
     /// Added to the app's environment, also over our own variables.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
@@ -133,14 +133,14 @@ pub enum GuestConfigError {
     },
     /// Others can read the boot token.
     #[error(
-        "{path} must belong to uid {wanted} and be closed to everybody else, but it belongs to uid {owner} with mode \
-         {mode:04o}: chown {wanted} it and chmod 0600 it, it holds the boot token", path = .path.display()
+        "{path} must belong to uid {expected_uid} and be closed to everybody else, but it belongs to uid {owner} with mode \
+         {mode:04o}: chown {expected_uid} it and chmod 0600 it, it holds the boot token", path = .path.display()
     )]
     Exposed {
         /// The file.
         path: PathBuf,
         /// Who must own it.
-        wanted: u32,
+        expected_uid: u32,
         /// Who owns it.
         owner: u32,
         /// Its permission bits.
@@ -190,9 +190,9 @@ impl GuestConfig {
     ///
     /// # Errors
     /// When it is not valid.
-    pub fn parse(text: &[u8], from: &Path) -> Result<Self, GuestConfigError> {
+    pub fn parse(text: &[u8], origin: &Path) -> Result<Self, GuestConfigError> {
         let config: Self =
-            serde_json::from_slice(text).map_err(|source| GuestConfigError::Json { path: from.to_owned(), source })?;
+            serde_json::from_slice(text).map_err(|source| GuestConfigError::Json { path: origin.to_owned(), source })?;
         config.validate()?;
         Ok(config)
     }
@@ -206,14 +206,14 @@ impl GuestConfig {
     /// Whether the end of the relay is the end of the machine that nova-init is a service of.
     #[must_use]
     pub fn powers_off(&self) -> bool {
-        let usual = if matches!(self.link, Link::Vsock { .. }) { AtEnd::PowerOff } else { AtEnd::Exit };
-        self.is_service() && self.at_end.unwrap_or(usual) == AtEnd::PowerOff
+        let default_action = if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
+        self.is_service() && self.at_end.unwrap_or(default_action) == ExitAction::PowerOff
     }
 
     /// Whether the app serves on Unix sockets.
     #[must_use]
     pub fn has_sockets(&self) -> bool {
-        self.ingress.iter().any(|ingress| matches!(ingress, Ingress::Socket(_)))
+        self.ingress.iter().any(|ingress| matches!(ingress, IngressTarget::Socket(_)))
     }
 
     /// The group through which the relay reaches the app's sockets, if there are any.
@@ -274,16 +274,16 @@ fn read_private(path: &Path) -> Result<io::Result<Vec<u8>>, GuestConfigError> {
     let io_error = |source| GuestConfigError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
-    let (wanted, owner, mode) = (geteuid().as_raw(), metadata.uid(), metadata.mode() & 0o7777);
-    if owner != wanted || mode & 0o077 != 0 {
-        return Err(GuestConfigError::Exposed { path: path.to_owned(), wanted, owner, mode });
+    let (expected_uid, owner, mode) = (geteuid().as_raw(), metadata.uid(), metadata.mode() & 0o7777);
+    if owner != expected_uid || mode & 0o077 != 0 {
+        return Err(GuestConfigError::Exposed { path: path.to_owned(), expected_uid, owner, mode });
     }
     Ok(read_to_end(file))
 }
 
 fn read_to_end(source: impl Read) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
-    source.take(LONGEST).read_to_end(&mut text)?;
+    source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
     Ok(text)
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn sample() -> GuestConfig {
 }
 
 #[test]
-fn a_file_that_others_can_read_is_refused_with_a_remedy() {
+fn rejects_file_accessible_to_others() {
     let dir = tempfile::tempdir().expect("dir");
     let path = dir.path().join("guest.json");
     std::fs::write(&path, serde_json::to_vec(&sample()).expect("json")).expect("write");
@@ -31,7 +31,7 @@ fn a_file_that_others_can_read_is_refused_with_a_remedy() {
 }
 
 #[test]
-fn each_fixed_dependency_has_a_socket_of_its_own_beside_the_proxys() {
+fn lists_one_socket_per_dependency() {
     let mut config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
     let second = Dependency {
         host: "other.t.nova".into(),
@@ -41,19 +41,19 @@ fn each_fixed_dependency_has_a_socket_of_its_own_beside_the_proxys() {
     config.dependencies.push(Dependency { guest_ip: Ipv4Addr::new(127, 0, 1, 2), ..second });
     assert_eq!(config.validate(), Ok(()));
     let sockets = config.egress_sockets().into_iter().map(|socket| (socket.name, socket.dependency));
-    let wanted = [
+    let expected = [
         ("egress.sock", None),
         ("db.t.nova_5432.sock", Some("db.t.nova:5432")),
         ("other.sock", Some("other.t.nova:5432")),
     ];
-    assert!(sockets.eq(wanted.map(|(name, dependency)| (name.to_owned(), dependency.map(str::to_owned)))));
+    assert!(sockets.eq(expected.map(|(name, dependency)| (name.to_owned(), dependency.map(str::to_owned)))));
     assert_eq!(GuestConfig { egress_dir: None, ..config }.egress_sockets(), []);
 }
 
 #[test]
-fn names_of_egress_sockets_are_single_short_path_segments_and_differ() {
+fn validates_egress_socket_names() {
     let long = "x".repeat(100);
-    for (name, problem) in [
+    for (name, message) in [
         ("a/b", "one file name"),
         ("..", "one file name"),
         ("", "one file name"),
@@ -64,14 +64,14 @@ fn names_of_egress_sockets_are_single_short_path_segments_and_differ() {
         let mut config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
         config.dependencies[0].socket = Some(name.to_owned());
         let error = config.validate().expect_err(name).to_string();
-        assert!(error.contains(problem), "{name}: {error}");
+        assert!(error.contains(message), "{name}: {error}");
     }
     let relative = GuestConfig { egress_dir: Some("egress".into()), ..sample() };
     assert!(relative.validate().is_err());
 }
 
 #[test]
-fn no_folder_of_roots_is_in_the_apps_or_round_it() {
+fn rejects_dirs_nested_with_socket_dir() {
     for (sockets, other) in [
         ("/run/nova", "/run/nova"),
         ("/run/nova", "/run/nova/egress"),
@@ -84,16 +84,16 @@ fn no_folder_of_roots_is_in_the_apps_or_round_it() {
         let trust = GuestConfig { socket_dir: sockets.into(), trust_dir: Some(other.into()), ..sample() };
         assert!(trust.validate().is_err(), "{sockets} {other}: the app could lead root elsewhere");
     }
-    let apart = GuestConfig {
+    let disjoint = GuestConfig {
         egress_dir: Some("/run/nova/egress".into()),
         trust_dir: Some("/run/nova/trust".into()),
         ..sample()
     };
-    assert_eq!(apart.validate(), Ok(()), "beside the default");
+    assert_eq!(disjoint.validate(), Ok(()), "beside the default");
 }
 
 #[test]
-fn a_microvm_runs_nothing_as_root_and_nothing_as_the_relay() {
+fn requires_distinct_non_root_uids_in_vm() {
     for (relay, app) in [(Some(0), Some(1)), (None, Some(1)), (Some(1), None), (Some(1), Some(1))] {
         let config = GuestConfig { relay_uid: relay, app_uid: app, ..sample() };
         assert!(config.validate().is_err(), "{relay:?} {app:?}");
@@ -102,43 +102,43 @@ fn a_microvm_runs_nothing_as_root_and_nothing_as_the_relay() {
 }
 
 #[test]
-fn the_relay_joins_the_group_of_the_apps_sockets_where_there_are_any() {
+fn derives_socket_group() {
     assert_eq!(sample().socket_group(), None);
-    let serving = GuestConfig { ingress: vec![Ingress::Socket("app.sock".into())], ..sample() };
+    let serving = GuestConfig { ingress: vec![IngressTarget::Socket("app.sock".into())], ..sample() };
     assert_eq!(serving.socket_group(), serving.app_uid);
-    let own = GuestConfig { socket_gid: Some(65532), ..serving.clone() };
-    assert_eq!((own.socket_group(), own.validate()), (Some(65532), Ok(())));
+    let explicit = GuestConfig { socket_gid: Some(65532), ..serving.clone() };
+    assert_eq!((explicit.socket_group(), explicit.validate()), (Some(65532), Ok(())));
     assert!(GuestConfig { socket_gid: Some(0), ..serving }.validate().is_err(), "that group is root's");
 }
 
 #[test]
-fn a_service_has_no_app_and_ends_its_machine_but_never_somebody_elses() {
+fn validates_service_mode() {
     let service = GuestConfig { command: Vec::new(), is_guest_init: false, app_uid: None, ..sample() };
     assert_eq!(service.validate(), Ok(()));
     assert!(service.powers_off() && !sample().powers_off());
-    assert!(!GuestConfig { at_end: Some(AtEnd::Exit), ..service.clone() }.powers_off());
-    let process = GuestConfig { link: Link::Unix { dir: "/x".into() }, ..service.clone() };
+    assert!(!GuestConfig { at_end: Some(ExitAction::Exit), ..service.clone() }.powers_off());
+    let process = GuestConfig { link: HostLink::Unix { dir: "/x".into() }, ..service.clone() };
     assert!(process.validate().is_ok() && !process.powers_off());
-    for (wrong, problem) in [
-        (GuestConfig { at_end: Some(AtEnd::PowerOff), ..process }, "no machine of its own"),
+    for (invalid, message) in [
+        (GuestConfig { at_end: Some(ExitAction::PowerOff), ..process }, "no machine of its own"),
         (GuestConfig { is_guest_init: true, app_uid: Some(1), ..service.clone() }, "command is empty"),
-        (GuestConfig { at_end: Some(AtEnd::Exit), ..sample() }, "this guest has a command"),
+        (GuestConfig { at_end: Some(ExitAction::Exit), ..sample() }, "this guest has a command"),
         (GuestConfig { relay_uid: None, ..service.clone() }, "relay_uid is missing"),
         (GuestConfig { ready_timeout_s: 0, ..service }, "ready_timeout_s is 0"),
     ] {
-        let error = wrong.validate().expect_err(problem).to_string();
-        assert!(error.contains(problem), "{problem}: {error}");
+        let error = invalid.validate().expect_err(message).to_string();
+        assert!(error.contains(message), "{message}: {error}");
     }
 }
 
 #[test]
-fn an_app_whose_syscalls_the_node_decides_is_not_root_of_a_machine() {
+fn requires_uids_with_syscall_supervision() {
     let config = GuestConfig { is_guest_init: false, syscalls: true, ..sample() };
     assert_eq!(config.validate(), Ok(()));
     for (relay, app) in [(Some(1), None), (None, Some(1)), (None, None)] {
         let error = GuestConfig { relay_uid: relay, app_uid: app, ..config.clone() }.validate().expect_err("refused");
         assert!(error.to_string().contains("give an unprivileged user"), "{relay:?} {app:?}: {error}");
     }
-    let process = GuestConfig { relay_uid: None, app_uid: None, link: Link::Unix { dir: "/x".into() }, ..config };
+    let process = GuestConfig { relay_uid: None, app_uid: None, link: HostLink::Unix { dir: "/x".into() }, ..config };
     assert_eq!(process.validate(), Ok(()), "its root is none of the machine's");
 }

@@ -25,12 +25,12 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::{Instant, timeout_at};
 
-use self::ask::{Asking, Said};
-use self::place::Place;
+use self::ask::{CaSubscription, CaUpdate};
+use self::place::TrustDir;
 use super::config::GuestConfig;
 
 /// Where images keep the roots of their programs, in one file. The first that is there counts.
-const ROOTS: [&str; 6] = [
+const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -39,9 +39,9 @@ const ROOTS: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 /// Longest of these files, in bytes. The place of a machine has room for what is made of it.
-const LONGEST_ROOTS: u64 = 4 << 20;
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const END: &str = "-----END CERTIFICATE-----";
+const MAX_ROOTS_SIZE: u64 = 4 << 20;
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_END: &str = "-----END CERTIFICATE-----";
 /// What names the roots of an image that keeps them elsewhere.
 const ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
 /// Programs that use this file instead of their own roots.
@@ -65,13 +65,13 @@ const BUNDLE_VARIABLES: [&str; 14] = [
 const CA_VARIABLES: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
 
 /// For the first answer. An instance that is there answers at once, also that there is nothing to trust.
-const DEADLINE: Duration = Duration::from_secs(5);
+const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// For the others after it: most nodes run one instance.
-const OTHERS: Duration = Duration::from_millis(300);
+const OTHER_INSTANCES_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Certificates that the app finds on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trust {
+pub struct TrustFiles {
     dir: PathBuf,
 }
 
@@ -80,91 +80,91 @@ pub struct Trust {
 ///
 /// # Errors
 /// When the files cannot be written.
-pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<Trust>, Option<Keeper>)> {
+pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Option<TrustRefresher>)> {
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
-    let mut keeper = Keeper { asking: Asking::start(config), latest: BTreeMap::new(), place: None };
-    let first = keeper.first_answers(config.host_ports.len()).await;
-    if first.is_empty() {
+    let mut refresher = TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
+    let initial = refresher.initial_updates(config.host_ports.len()).await;
+    if initial.is_empty() {
         eprintln!(
             "nova-init: the supervisor did not say in time which CA to trust; the app starts without it, and calls whose \
              rule says tls: intercept fail until this guest is started anew"
         );
     }
-    if !keeper.all().is_empty() {
+    if !refresher.combined_pem().is_empty() {
         // A service shares no mounts with the containers of its guest.
-        let system = ROOTS.map(Path::new).into_iter().filter(|_| !config.is_service());
-        let place = Place::new(dir.clone(), roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
-        place.install(&keeper.all())?;
-        if let Err(error) = place.mount_system_bundle() {
+        let system = SYSTEM_BUNDLE_PATHS.map(Path::new).into_iter().filter(|_| !config.is_service());
+        let trust_dir = TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
+        trust_dir.install(&refresher.combined_pem())?;
+        if let Err(error) = trust_dir.mount_system_bundle() {
             eprintln!(
                 "nova-init: failed to mount over the system CA bundle, so wget and apt will not trust the interception CA: {error}"
             );
         }
-        keeper.place = Some(place);
+        refresher.trust_dir = Some(trust_dir);
     }
-    let has_place = keeper.place.is_some();
-    first.into_iter().for_each(|said| said.answer(has_place));
-    Ok((has_place.then(|| Trust { dir: dir.clone() }), Some(keeper)))
+    let is_installed = refresher.trust_dir.is_some();
+    initial.into_iter().for_each(|update| update.ack(is_installed));
+    Ok((is_installed.then(|| TrustFiles { dir: dir.clone() }), Some(refresher)))
 }
 
 /// Keeps the certificates of a running guest up to date.
 #[derive(Debug)]
-pub struct Keeper {
-    asking: Asking,
+pub struct TrustRefresher {
+    subscription: CaSubscription,
     /// What each instance said last, by its port. One that is away keeps its word: nobody else has its keys.
     latest: BTreeMap<u32, String>,
     /// None where the app was started without: no variable of its environment leads to any file.
-    place: Option<Place>,
+    trust_dir: Option<TrustDir>,
 }
 
-impl Keeper {
+impl TrustRefresher {
     /// Installs whatever the supervisor says from now on, for ever.
-    pub async fn keep(mut self) -> Infallible {
-        while let Some(mut said) = self.asking.next().await {
-            let before = self.latest.insert(said.port(), said.take_pem());
-            let is_new = before.as_ref() != self.latest.get(&said.port());
-            let done = self.place.is_some() && self.install().inspect_err(report).is_ok();
-            if self.place.is_none() && is_new && !self.all().is_empty() {
+    pub async fn run(mut self) -> Infallible {
+        while let Some(mut update) = self.subscription.next().await {
+            let previous = self.latest.insert(update.port(), update.take_pem());
+            let is_new = previous.as_ref() != self.latest.get(&update.port());
+            let installed = self.trust_dir.is_some() && self.install().inspect_err(log_update_error).is_ok();
+            if self.trust_dir.is_none() && is_new && !self.combined_pem().is_empty() {
                 eprintln!(
                     "nova-init: a rule says tls: intercept by now, but the app was started without a CA to trust: start \
                      this guest anew"
                 );
             }
-            said.answer(done);
+            update.ack(installed);
         }
         // All who ask have ended, which they do not by themselves.
         std::future::pending().await
     }
 
     /// The first answer of each of `instances`, as far as they come in time.
-    async fn first_answers(&mut self, instances: usize) -> Vec<Said> {
-        let mut first = Vec::new();
-        let mut deadline = Instant::now() + DEADLINE;
-        while first.len() < instances {
-            let Ok(Some(mut said)) = timeout_at(deadline, self.asking.next()).await else { break };
-            deadline = deadline.min(Instant::now() + OTHERS);
-            self.latest.insert(said.port(), said.take_pem());
-            first.push(said);
+    async fn initial_updates(&mut self, instances: usize) -> Vec<CaUpdate> {
+        let mut initial = Vec::new();
+        let mut deadline = Instant::now() + FIRST_UPDATE_TIMEOUT;
+        while initial.len() < instances {
+            let Ok(Some(mut update)) = timeout_at(deadline, self.subscription.next()).await else { break };
+            deadline = deadline.min(Instant::now() + OTHER_INSTANCES_TIMEOUT);
+            self.latest.insert(update.port(), update.take_pem());
+            initial.push(update);
         }
-        first
+        initial
     }
 
     /// Every certificate that counts, once.
-    fn all(&self) -> String {
-        let answers: BTreeSet<&str> = self.latest.values().map(String::as_str).collect();
-        answers.into_iter().collect()
+    fn combined_pem(&self) -> String {
+        let pems: BTreeSet<&str> = self.latest.values().map(String::as_str).collect();
+        pems.into_iter().collect()
     }
 
     fn install(&self) -> io::Result<()> {
-        self.place.as_ref().map_or(Ok(()), |place| place.install(&self.all()))
+        self.trust_dir.as_ref().map_or(Ok(()), |trust_dir| trust_dir.install(&self.combined_pem()))
     }
 }
 
-fn report(error: &io::Error) {
+fn log_update_error(error: &io::Error) {
     eprintln!("nova-init: the certificates to trust cannot be replaced, the old ones stay: {error}");
 }
 
-impl Trust {
+impl TrustFiles {
     /// Adds the variables that name the trust files, except those that are set already.
     pub fn add_to(&self, variables: &mut BTreeMap<String, String>) {
         let file = |name| self.dir.join(name).display().to_string();
@@ -184,19 +184,19 @@ impl Trust {
 }
 
 /// The roots that the image's programs use without us.
-fn roots(config: &GuestConfig) -> Option<Vec<u8>> {
-    let named = config.env.get(ROOTS_VARIABLE).map(PathBuf::from);
-    named.into_iter().chain(ROOTS.map(PathBuf::from)).find_map(|path| certificates_in(&path))
+fn image_roots(config: &GuestConfig) -> Option<Vec<u8>> {
+    let configured = config.env.get(ROOTS_VARIABLE).map(PathBuf::from);
+    configured.into_iter().chain(SYSTEM_BUNDLE_PATHS.map(PathBuf::from)).find_map(|path| read_certificates(&path))
 }
 
 /// The certificates of a file, and nothing else of it: root may read what the app may not, and everybody may read what is made of this.
-fn certificates_in(path: &Path) -> Option<Vec<u8>> {
+fn read_certificates(path: &Path) -> Option<Vec<u8>> {
     // A device may have no end.
     fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let mut text = Vec::new();
-    File::open(path).ok()?.take(LONGEST_ROOTS).read_to_end(&mut text).ok()?;
+    File::open(path).ok()?.take(MAX_ROOTS_SIZE).read_to_end(&mut text).ok()?;
     let text = String::from_utf8_lossy(&text);
-    let sections = text.split_inclusive(END).filter_map(|part| part.rfind(BEGIN).map(|at| &part[at..]));
+    let sections = text.split_inclusive(PEM_END).filter_map(|part| part.rfind(PEM_BEGIN).map(|start| &part[start..]));
     let certificates = sections.filter(|section| CertificateDer::from_pem_slice(section.as_bytes()).is_ok());
     Some(certificates.flat_map(|certificate| [certificate, "\n"]).collect::<String>().into_bytes())
 }
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn keeps_configured_variables() {
         let mut variables = BTreeMap::from([("SSL_CERT_FILE".to_owned(), "/own.pem".to_owned())]);
-        Trust { dir: "/run/nova/trust".into() }.add_to(&mut variables);
+        TrustFiles { dir: "/run/nova/trust".into() }.add_to(&mut variables);
         assert_eq!(variables["SSL_CERT_FILE"], "/own.pem");
         assert_eq!(variables["REQUESTS_CA_BUNDLE"], "/run/nova/trust/bundle.pem");
         assert_eq!(variables["NODE_EXTRA_CA_CERTS"], "/run/nova/trust/ca.pem");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_that_names_the_roots_only_certificates_are_published() {
+    fn publishes_only_certificates() {
         const ROOT: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("guest.json");
@@ -226,8 +226,8 @@ mod tests {
         fs::write(&file, format!("{{\"boot_token\": \"a5a5\"}}\n{ROOT}{key}# the next\n{broken}{ROOT}a5a5"))
             .expect("written");
         let env = BTreeMap::from([(ROOTS_VARIABLE.to_owned(), file.display().to_string())]);
-        let published = roots(&GuestConfig { env, ..sample() }).expect("there");
+        let published = image_roots(&GuestConfig { env, ..sample() }).expect("there");
         assert_eq!(String::from_utf8_lossy(&published), ROOT.repeat(2));
-        assert_eq!(certificates_in(Path::new("/dev/null")), None, "a device");
+        assert_eq!(read_certificates(Path::new("/dev/null")), None, "a device");
     }
 }

@@ -10,36 +10,36 @@ use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
-use super::{certificates_in, store};
-use crate::init::folders::make_readable;
+use super::{read_certificates, store};
+use crate::init::folders::create_world_readable;
 
-const CLOSED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
+const RESTRICTED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const TMPFS: Option<&str> = Some("tmpfs");
-const SYSTEM: &str = "system.pem";
+const SYSTEM_BUNDLE: &str = "system.pem";
 
 /// Where the files are, and what else is in them.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct TrustDir {
     dir: PathBuf,
     /// The image's, read before the app started: by now it might have put anything there.
     roots: Vec<u8>,
-    is_machine: bool,
+    is_vm: bool,
     /// The image's CA bundles, with symlinks resolved, and the certificates in the first of them.
     system_paths: BTreeSet<PathBuf>,
     system_roots: Vec<u8>,
 }
 
-impl Place {
-    pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_machine: bool) -> Self {
-        Self { dir, roots, is_machine, system_paths: BTreeSet::new(), system_roots: Vec::new() }
+impl TrustDir {
+    pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_vm: bool) -> Self {
+        Self { dir, roots, is_vm, system_paths: BTreeSet::new(), system_roots: Vec::new() }
     }
 
     /// Also maintains a replacement for those of the CA `bundles` that exist.
     pub(super) fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
         // The image chooses where its symlinks lead, so only files that hold certificates are replaced.
-        let is_bundle = |path: &PathBuf| certificates_in(path).is_some_and(|pem| !pem.is_empty());
+        let is_bundle = |path: &PathBuf| read_certificates(path).is_some_and(|pem| !pem.is_empty());
         let paths: Vec<PathBuf> = bundles.filter_map(|path| path.canonicalize().ok()).filter(is_bundle).collect();
-        let system_roots = paths.iter().find_map(|path| certificates_in(path)).unwrap_or_default();
+        let system_roots = paths.iter().find_map(|path| read_certificates(path)).unwrap_or_default();
         Self { system_paths: paths.into_iter().collect(), system_roots, ..self }
     }
 
@@ -47,28 +47,28 @@ impl Place {
     /// [`Self::install`] and on the thread that starts the app.
     pub(super) fn mount_system_bundle(&self) -> io::Result<()> {
         const NONE: Option<&str> = None;
-        if !self.is_machine && !self.system_paths.is_empty() {
+        if !self.is_vm && !self.system_paths.is_empty() {
             // A process guest may share its mounts with the host, which must never trust the pod's CA.
             unshare(CloneFlags::CLONE_NEWNS)?;
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
         }
-        let source = self.dir.join(SYSTEM);
+        let source = self.dir.join(SYSTEM_BUNDLE);
         Ok(self.system_paths.iter().try_for_each(|path| mount(Some(&source), path, NONE, MsFlags::MS_BIND, NONE))?)
     }
 
     /// Writes or replaces the files, each in one step: whoever reads one has the old or the new.
     pub(super) fn install(&self, ca: &str) -> io::Result<()> {
-        let is_there = self.dir.join("bundle.pem").exists();
-        make_readable(&self.dir)?;
-        if self.is_machine {
-            let flags = if is_there { CLOSED | MsFlags::MS_REMOUNT } else { CLOSED };
+        let is_mounted = self.dir.join("bundle.pem").exists();
+        create_world_readable(&self.dir)?;
+        if self.is_vm {
+            let flags = if is_mounted { RESTRICTED | MsFlags::MS_REMOUNT } else { RESTRICTED };
             mount(TMPFS, &self.dir, TMPFS, flags, Some("mode=0755,size=16m"))?;
         }
-        let written = self.write_all(ca);
-        if self.is_machine {
-            mount(TMPFS, &self.dir, TMPFS, CLOSED | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None::<&str>)?;
+        let result = self.write_all(ca);
+        if self.is_vm {
+            mount(TMPFS, &self.dir, TMPFS, RESTRICTED | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None::<&str>)?;
         }
-        written
+        result
     }
 
     fn write_all(&self, ca: &str) -> io::Result<()> {
@@ -86,7 +86,7 @@ impl Place {
     fn write_system_bundle(&self, ca: &str) -> io::Result<()> {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).custom_flags(OFlag::O_NOFOLLOW.bits());
-        let mut file = options.open(self.dir.join(SYSTEM))?;
+        let mut file = options.open(self.dir.join(SYSTEM_BUNDLE))?;
         file.set_permissions(fs::Permissions::from_mode(0o644))?;
         let bundle = [&self.system_roots, ca.as_bytes()].concat();
         file.write_all(&bundle)?;
@@ -95,17 +95,17 @@ impl Place {
 
     /// For everybody to read and nobody to write.
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let beside = self.dir.join(format!(".{name}.new"));
-        remove(&beside)?;
+        let temp_path = self.dir.join(format!(".{name}.new"));
+        remove_if_exists(&temp_path)?;
         // Made by us and by nobody else, and never what a link leads to.
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o444).open(&beside)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o444).open(&temp_path)?;
         file.set_permissions(fs::Permissions::from_mode(0o444))?;
         file.write_all(bytes)?;
-        fs::rename(beside, self.dir.join(name))
+        fs::rename(temp_path, self.dir.join(name))
     }
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -117,12 +117,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bundle_holds_the_ca_and_the_roots_of_the_image() {
+    fn bundle_contains_ca_and_image_roots() {
         let dir = tempfile::tempdir().expect("a folder");
-        let place = Place::new(dir.path().to_owned(), b"roots".to_vec(), false);
+        let trust_dir = TrustDir::new(dir.path().to_owned(), b"roots".to_vec(), false);
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect("there");
         for round in ["first", "second"] {
-            place.install(round).expect("written");
+            trust_dir.install(round).expect("written");
             assert_eq!((read("bundle.pem"), read("ca.pem")), (format!("{round}\nroots"), round.to_owned()));
             let mode = fs::metadata(dir.path().join("truststore.p12")).expect("there").permissions().mode();
             assert_eq!(mode & 0o777, 0o444);
@@ -131,34 +131,34 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_a_file_open_reads_it_to_its_end_and_no_link_leads_the_new_one_elsewhere() {
+    fn replaces_atomically_ignoring_symlinks() {
         let dir = tempfile::tempdir().expect("a folder");
-        let place = Place::new(dir.path().to_owned(), Vec::new(), false);
-        place.install("first").expect("written");
+        let trust_dir = TrustDir::new(dir.path().to_owned(), Vec::new(), false);
+        trust_dir.install("first").expect("written");
         let mut open = fs::File::open(dir.path().join("ca.pem")).expect("there");
-        let elsewhere = dir.path().join("elsewhere");
-        std::os::unix::fs::symlink(&elsewhere, dir.path().join(".ca.pem.new")).expect("linked");
-        place.install("second").expect("written");
+        let link_target = dir.path().join("elsewhere");
+        std::os::unix::fs::symlink(&link_target, dir.path().join(".ca.pem.new")).expect("linked");
+        trust_dir.install("second").expect("written");
         let mut text = String::new();
         io::Read::read_to_string(&mut open, &mut text).expect("readable");
         assert_eq!(text, "first");
-        assert!(!elsewhere.exists());
+        assert!(!link_target.exists());
     }
 
     #[test]
     #[ignore = "userns: needs user namespaces"]
-    fn in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again() {
+    fn remounts_read_only_after_update() {
         const INSIDE: &str = "INSIDE_A_MOUNT_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
             let test =
                 "init::trust::place::tests::in_a_machine_the_files_are_replaced_and_the_file_system_is_read_only_again";
-            let mut again = std::process::Command::new("unshare");
-            again
+            let mut command = std::process::Command::new("unshare");
+            command
                 .arg("-Urm")
                 .arg(std::env::current_exe().expect("a program"))
                 .args(["--exact", test, "--include-ignored"])
                 .env(INSIDE, "1");
-            let output = again.output().expect("unshare starts");
+            let output = command.output().expect("unshare starts");
             assert!(
                 output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),
                 "{output:?}"
@@ -166,9 +166,9 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().expect("a folder");
-        let place = Place::new(dir.path().to_owned(), b"roots".to_vec(), true);
+        let trust_dir = TrustDir::new(dir.path().to_owned(), b"roots".to_vec(), true);
         for round in ["first", "second", "third"] {
-            place.install(round).expect("written");
+            trust_dir.install(round).expect("written");
             assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).expect("there"), round);
             let error = fs::write(dir.path().join("more"), "").expect_err("read-only");
             assert_eq!(error.kind(), io::ErrorKind::ReadOnlyFilesystem);

@@ -6,13 +6,13 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 const INTEGER: u8 = 0x02;
-const OCTETS: u8 = 0x04;
+const OCTET_STRING: u8 = 0x04;
 const OID: u8 = 0x06;
-const BMP_TEXT: u8 = 0x1e;
+const BMP_STRING: u8 = 0x1e;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 /// `[0] EXPLICIT`
-const WRAPPED: u8 = 0xa0;
+const EXPLICIT_0: u8 = 0xa0;
 
 /// 1.2.840.113549.1.7.1
 const DATA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x01];
@@ -30,22 +30,22 @@ const ANY_USAGE: &[u8] = &[0x55, 0x1d, 0x25, 0x00];
 /// A trust store with every certificate of a PEM text, up to the first section that is broken.
 pub(super) fn pkcs12(pem: &[u8]) -> Vec<u8> {
     let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
-    let bags: Vec<u8> = certificates.enumerate().flat_map(|(at, certificate)| bag(at, &certificate)).collect();
+    let bags: Vec<u8> = certificates.enumerate().flat_map(|(index, certificate)| cert_bag(index, &certificate)).collect();
     let contents = content_info(&tlv(SEQUENCE, &[&bags]));
     let safe = content_info(&tlv(SEQUENCE, &[&contents]));
     tlv(SEQUENCE, &[&tlv(INTEGER, &[&[3]]), &safe])
 }
 
 fn content_info(data: &[u8]) -> Vec<u8> {
-    tlv(SEQUENCE, &[&tlv(OID, &[DATA]), &tlv(WRAPPED, &[&tlv(OCTETS, &[data])])])
+    tlv(SEQUENCE, &[&tlv(OID, &[DATA]), &tlv(EXPLICIT_0, &[&tlv(OCTET_STRING, &[data])])])
 }
 
-fn bag(at: usize, certificate: &[u8]) -> Vec<u8> {
-    let value = tlv(SEQUENCE, &[&tlv(OID, &[X509]), &tlv(WRAPPED, &[&tlv(OCTETS, &[certificate])])]);
-    let alias: Vec<u8> = format!("nova-{at}").encode_utf16().flat_map(u16::to_be_bytes).collect();
+fn cert_bag(index: usize, certificate: &[u8]) -> Vec<u8> {
+    let value = tlv(SEQUENCE, &[&tlv(OID, &[X509]), &tlv(EXPLICIT_0, &[&tlv(OCTET_STRING, &[certificate])])]);
+    let alias: Vec<u8> = format!("nova-{index}").encode_utf16().flat_map(u16::to_be_bytes).collect();
     let attributes =
-        [attribute(FRIENDLY_NAME, &tlv(BMP_TEXT, &[&alias])), attribute(TRUSTED_KEY_USAGE, &tlv(OID, &[ANY_USAGE]))];
-    tlv(SEQUENCE, &[&tlv(OID, &[CERT_BAG]), &tlv(WRAPPED, &[&value]), &tlv(SET, &[&attributes.concat()])])
+        [attribute(FRIENDLY_NAME, &tlv(BMP_STRING, &[&alias])), attribute(TRUSTED_KEY_USAGE, &tlv(OID, &[ANY_USAGE]))];
+    tlv(SEQUENCE, &[&tlv(OID, &[CERT_BAG]), &tlv(EXPLICIT_0, &[&value]), &tlv(SET, &[&attributes.concat()])])
 }
 
 fn attribute(kind: &[u8], value: &[u8]) -> Vec<u8> {
@@ -77,22 +77,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_are_written_as_der_wants_them() {
+    fn encodes_der_lengths() {
         for (length, head) in [
-            (0, &[OCTETS, 0][..]),
-            (127, &[OCTETS, 127]),
-            (128, &[OCTETS, 0x81, 128]),
-            (255, &[OCTETS, 0x81, 255]),
-            (256, &[OCTETS, 0x82, 1, 0]),
-            (65_536, &[OCTETS, 0x83, 1, 0, 0]),
+            (0, &[OCTET_STRING, 0][..]),
+            (127, &[OCTET_STRING, 127]),
+            (128, &[OCTET_STRING, 0x81, 128]),
+            (255, &[OCTET_STRING, 0x81, 255]),
+            (256, &[OCTET_STRING, 0x82, 1, 0]),
+            (65_536, &[OCTET_STRING, 0x83, 1, 0, 0]),
         ] {
-            let value = tlv(OCTETS, &[&vec![7; length]]);
+            let value = tlv(OCTET_STRING, &[&vec![7; length]]);
             assert_eq!(&value[..value.len() - length], head);
         }
     }
 
     #[test]
-    fn what_is_no_certificate_is_left_out() {
+    fn ignores_non_certificate_text() {
         assert_eq!(pkcs12(b"no certificates"), pkcs12(b""));
         assert_eq!(pkcs12(b"")[..5], [SEQUENCE, 41, INTEGER, 1, 3]);
     }

@@ -18,46 +18,46 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nova_proto::framed::Channel;
-use nova_proto::hello::Kind;
-use nova_proto::icmp::{Echo, LEN, Message};
+use nova_proto::hello::HelloKind;
+use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use self::packet::{Drop, PACKET_MAX};
-use self::waiting::Waiting;
-use super::slots::Slots;
+use self::packet::{DropReason, MAX_PACKET_LEN};
+use self::waiting::PendingPings;
+use super::slots::SupervisorSlots;
 use super::stream::Stream;
 
 /// The device's name.
 pub const DEVICE: &str = "tun0";
 /// For the supervisor to take a request; it takes fewer at a time than fit into a socket's buffer.
-const SEND_DEADLINE: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two tries to reach the supervisor.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two lines of the log about dropped packets.
-const REPORT: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serves the device until it breaks, which it does only when it is taken down.
-pub async fn serve(tun: AsyncFd<OwnedFd>, from: Ipv4Addr, slots: Arc<Slots>) {
-    let mut pings =
-        Pings { tun, from, slots, link: None, tried: None, waiting: Waiting::default(), drops: Drops::default() };
-    let error = pings.run().await;
+pub async fn serve(tun: AsyncFd<OwnedFd>, workload_ip: Ipv4Addr, slots: Arc<SupervisorSlots>) {
+    let mut relay =
+        PingRelay { tun, workload_ip, slots, link: None, last_attempt: None, pending: PendingPings::default(), drops: DropCounters::default() };
+    let error = relay.run().await;
     tracing::error!(%error, device = DEVICE, "the app cannot ping any more: its device broke");
     // The relay goes on with everything else.
     std::future::pending::<()>().await;
 }
 
-struct Pings {
+struct PingRelay {
     tun: AsyncFd<OwnedFd>,
-    from: Ipv4Addr,
-    slots: Arc<Slots>,
+    workload_ip: Ipv4Addr,
+    slots: Arc<SupervisorSlots>,
     /// To the supervisor, from the first ping on.
-    link: Option<Link>,
+    link: Option<IcmpChannel>,
     /// When the supervisor was dialled last.
-    tried: Option<Instant>,
-    waiting: Waiting,
-    drops: Drops,
+    last_attempt: Option<Instant>,
+    pending: PendingPings,
+    drops: DropCounters,
 }
 
 enum Event {
@@ -67,10 +67,10 @@ enum Event {
     Link(io::Result<Message>),
 }
 
-impl Pings {
+impl PingRelay {
     async fn run(&mut self) -> io::Error {
         // One byte more than a packet may have, so that longer ones are seen as such.
-        let mut buffer = vec![0; PACKET_MAX + 1];
+        let mut buffer = vec![0; MAX_PACKET_LEN + 1];
         loop {
             let event = tokio::select! {
                 read = read_packet(&self.tun, &mut buffer) => match read {
@@ -81,7 +81,7 @@ impl Pings {
             };
             match event {
                 Event::Packet(length) => self.packet(&buffer[..length]).await,
-                Event::Link(Ok(Message::Reply(echo))) => self.answered(echo),
+                Event::Link(Ok(Message::Reply(echo))) => self.write_reply(echo),
                 Event::Link(Ok(Message::Request(_)) | Err(_)) => self.link = None,
             }
             self.drops.report();
@@ -89,36 +89,36 @@ impl Pings {
     }
 
     async fn packet(&mut self, packet: &[u8]) {
-        let (echo, payload) = match packet::parse(packet, self.from) {
+        let (echo, payload) = match packet::parse(packet, self.workload_ip) {
             Ok(parsed) => parsed,
-            Err(why) => return self.drops.count(why),
+            Err(reason) => return self.drops.count(reason),
         };
-        self.waiting.add(echo, payload, Instant::now());
+        self.pending.add(echo, payload, Instant::now());
         if self.link.is_none() {
             self.connect().await;
         }
         let Some(link) = &mut self.link else { return };
-        if !matches!(timeout(SEND_DEADLINE, link.send(echo)).await, Ok(Ok(()))) {
+        if !matches!(timeout(SEND_TIMEOUT, link.send(echo)).await, Ok(Ok(()))) {
             self.link = None;
         }
     }
 
     /// Dials the supervisor, at most once a second.
     async fn connect(&mut self) {
-        if self.tried.is_some_and(|tried| tried.elapsed() < RETRY) {
+        if self.last_attempt.is_some_and(|last_attempt| last_attempt.elapsed() < RECONNECT_INTERVAL) {
             return;
         }
-        match self.slots.open(Kind::Icmp, "").await {
+        match self.slots.open(HelloKind::Icmp, "").await {
             // One connection carries all pings: where it goes says nothing of how busy an instance is.
-            Ok((stream, _)) => self.link = Some(Link::new(Channel::new(stream, self.slots.framed()))),
+            Ok((stream, _)) => self.link = Some(IcmpChannel::new(Channel::new(stream, self.slots.framed()))),
             Err(error) => tracing::debug!(%error, "a ping is lost: the supervisor does not answer"),
         }
-        self.tried = Some(Instant::now());
+        self.last_attempt = Some(Instant::now());
     }
 
-    fn answered(&mut self, echo: Echo) {
-        let Some(payload) = self.waiting.answer(echo, Instant::now()) else { return self.drops.late() };
-        let packet = packet::reply(echo, self.from, &payload);
+    fn write_reply(&mut self, echo: Echo) {
+        let Some(payload) = self.pending.take_payload(echo, Instant::now()) else { return self.drops.count_late() };
+        let packet = packet::reply(echo, self.workload_ip, &payload);
         // A device takes a packet at once or not at all, and a lost answer is what pings are for.
         if let Err(error) = rustix::io::write(self.tun.get_ref(), &packet) {
             tracing::debug!(%error, "an answer to a ping is lost");
@@ -137,15 +137,15 @@ async fn read_packet(tun: &AsyncFd<OwnedFd>, buffer: &mut [u8]) -> io::Result<us
 }
 
 /// The connection to the supervisor and what is read of its next message.
-struct Link {
+struct IcmpChannel {
     stream: Channel<Stream>,
-    bytes: [u8; LEN],
+    bytes: [u8; MESSAGE_LEN],
     read: usize,
 }
 
-impl Link {
+impl IcmpChannel {
     fn new(stream: Channel<Stream>) -> Self {
-        Self { stream, bytes: [0; LEN], read: 0 }
+        Self { stream, bytes: [0; MESSAGE_LEN], read: 0 }
     }
 
     async fn send(&mut self, echo: Echo) -> io::Result<()> {
@@ -155,7 +155,7 @@ impl Link {
 
     /// Loses nothing when it is dropped before it is done.
     async fn next(&mut self) -> io::Result<Message> {
-        while self.read < LEN {
+        while self.read < MESSAGE_LEN {
             match self.stream.read(&mut self.bytes[self.read..]).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 read => self.read += read,
@@ -166,7 +166,7 @@ impl Link {
     }
 }
 
-async fn next_message(link: &mut Option<Link>) -> io::Result<Message> {
+async fn next_message(link: &mut Option<IcmpChannel>) -> io::Result<Message> {
     match link {
         Some(link) => link.next().await,
         None => std::future::pending().await,
@@ -175,27 +175,27 @@ async fn next_message(link: &mut Option<Link>) -> io::Result<Message> {
 
 /// Counts what is dropped, and says so now and then.
 #[derive(Debug, Default)]
-struct Drops {
-    counts: [u64; Drop::ALL.len()],
+struct DropCounters {
+    counts: [u64; DropReason::ALL.len()],
     /// Answers that nobody waited for.
     late: u64,
     /// Something was counted for the first time.
-    is_news: bool,
+    has_new_kind: bool,
     /// When there was a line last, and about how many.
     reported: Option<(Instant, u64)>,
 }
 
-impl Drops {
-    fn count(&mut self, why: Drop) {
-        Self::add(&mut self.counts[why as usize], &mut self.is_news);
+impl DropCounters {
+    fn count(&mut self, reason: DropReason) {
+        Self::add(&mut self.counts[reason as usize], &mut self.has_new_kind);
     }
 
-    fn late(&mut self) {
-        Self::add(&mut self.late, &mut self.is_news);
+    fn count_late(&mut self) {
+        Self::add(&mut self.late, &mut self.has_new_kind);
     }
 
-    fn add(count: &mut u64, is_news: &mut bool) {
-        *is_news |= *count == 0;
+    fn add(count: &mut u64, has_new_kind: &mut bool) {
+        *has_new_kind |= *count == 0;
         *count += 1;
     }
 
@@ -206,18 +206,18 @@ impl Drops {
     /// A line when something happens for the first time, and else at most one in [`REPORT`].
     fn report(&mut self) {
         let (total, now) = (self.total(), Instant::now());
-        let is_due = |(at, said)| total > said && now.saturating_duration_since(at) >= REPORT;
-        if self.is_news || self.reported.is_some_and(is_due) {
-            (self.is_news, self.reported) = (false, Some((now, total)));
+        let is_due = |(reported_at, reported_total)| total > reported_total && now.saturating_duration_since(reported_at) >= REPORT_INTERVAL;
+        if self.has_new_kind || self.reported.is_some_and(is_due) {
+            (self.has_new_kind, self.reported) = (false, Some((now, total)));
             tracing::warn!(counts = %self, "dropped packets that are no echo requests of the workload, since the start");
         }
     }
 }
 
-impl std::fmt::Display for Drops {
+impl std::fmt::Display for DropCounters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (why, count) in Drop::ALL.into_iter().zip(self.counts).filter(|(_, count)| *count > 0) {
-            write!(f, "{}={count} ", why.as_str())?;
+        for (reason, count) in DropReason::ALL.into_iter().zip(self.counts).filter(|(_, count)| *count > 0) {
+            write!(f, "{}={count} ", reason.as_str())?;
         }
         write!(f, "late_answers={}", self.late)
     }
@@ -228,24 +228,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drops_are_counted_by_reason_and_told_of_now_and_then() {
-        let mut drops = Drops::default();
-        for why in Drop::ALL {
-            assert_eq!(Drop::ALL[why as usize], why, "the counters are in the order of the reasons");
+    fn rate_limits_drop_reports() {
+        let mut drops = DropCounters::default();
+        for reason in DropReason::ALL {
+            assert_eq!(DropReason::ALL[reason as usize], reason, "the counters are in the order of the reasons");
         }
         drops.report();
         assert!(drops.reported.is_none(), "there is nothing to tell of");
-        let told = |drops: &mut Drops| {
+        let report = |drops: &mut DropCounters| {
             drops.report();
             drops.reported.map(|(_, total)| total)
         };
-        drops.count(Drop::Fragment);
-        drops.count(Drop::Fragment);
-        assert_eq!(told(&mut drops), Some(2));
-        drops.count(Drop::Fragment);
-        assert_eq!(told(&mut drops), Some(2), "more of the same waits for its time");
-        drops.late();
-        assert_eq!(told(&mut drops), Some(4), "something new does not");
+        drops.count(DropReason::Fragment);
+        drops.count(DropReason::Fragment);
+        assert_eq!(report(&mut drops), Some(2));
+        drops.count(DropReason::Fragment);
+        assert_eq!(report(&mut drops), Some(2), "more of the same waits for its time");
+        drops.count_late();
+        assert_eq!(report(&mut drops), Some(4), "something new does not");
         assert_eq!(drops.to_string(), "fragment=3 late_answers=1");
     }
 }

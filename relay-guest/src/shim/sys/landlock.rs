@@ -12,7 +12,7 @@ const EXECUTE: u64 = 1;
 /// `LANDLOCK_ACCESS_FS_REFER`: to move files between folders. Every ruleset forbids it where no rule allows it.
 const REFER: u64 = 1 << 13;
 /// The first version of Landlock that has a rule for [`REFER`].
-const REFER_SINCE: c_long = 2;
+const REFER_MIN_ABI: c_long = 2;
 /// `LANDLOCK_CREATE_RULESET_VERSION`
 const VERSION: c_int = 1;
 /// `LANDLOCK_RULE_PATH_BENEATH`
@@ -36,45 +36,45 @@ struct PathBeneathAttr {
 ///
 /// # Errors
 /// When the kernel has no Landlock.
-pub(crate) fn execute_only_in(places: &[OwnedFd]) -> io::Result<()> {
-    let may_refer = version()? >= REFER_SINCE;
+pub(crate) fn restrict_execute(paths: &[OwnedFd]) -> io::Result<()> {
+    let may_refer = abi_version()? >= REFER_MIN_ABI;
     let ruleset = new_ruleset(if may_refer { EXECUTE | REFER } else { EXECUTE })?;
-    for place in places {
-        allow(&ruleset, place, EXECUTE)?;
+    for path in paths {
+        allow(&ruleset, path, EXECUTE)?;
     }
     if may_refer {
         // Landlock still refuses to move a file to where more may be done with it.
         allow(&ruleset, &rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?, REFER)?;
     }
     // SAFETY: takes two numbers and touches no memory of ours.
-    let done = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) };
-    Errno::result(done)?;
+    let ret = unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) };
+    Errno::result(ret)?;
     Ok(())
 }
 
-fn version() -> io::Result<c_long> {
-    let none = ptr::null::<RulesetAttr>();
+fn abi_version() -> io::Result<c_long> {
+    let null = ptr::null::<RulesetAttr>();
     // SAFETY: with this flag the kernel reads nothing.
-    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, none, 0_usize, VERSION) };
+    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, null, 0_usize, VERSION) };
     Ok(Errno::result(version)?)
 }
 
-fn allow(ruleset: &OwnedFd, place: &OwnedFd, access: u64) -> io::Result<()> {
-    let rule = PathBeneathAttr { allowed_access: access, parent_fd: place.as_raw_fd() };
+fn allow(ruleset: &OwnedFd, path: &OwnedFd, access: u64) -> io::Result<()> {
+    let rule = PathBeneathAttr { allowed_access: access, parent_fd: path.as_raw_fd() };
     // SAFETY: the kernel reads one rule of this kind, which lives until the call ends; both descriptors are open.
-    let done =
+    let ret =
         unsafe { libc::syscall(libc::SYS_landlock_add_rule, ruleset.as_raw_fd(), PATH_BENEATH, &raw const rule, 0) };
-    Errno::result(done)?;
+    Errno::result(ret)?;
     Ok(())
 }
 
 fn new_ruleset(handled: u64) -> io::Result<OwnedFd> {
     let attr = RulesetAttr { handled_access_fs: handled };
     // SAFETY: the kernel reads as many bytes as it is told that the structure has, which lives until the call ends.
-    let made =
+    let ret =
         unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, &raw const attr, size_of::<RulesetAttr>(), 0) };
-    let made: c_long = Errno::result(made)?;
-    let descriptor = c_int::try_from(made).map_err(io::Error::other)?;
+    let ret: c_long = Errno::result(ret)?;
+    let descriptor = c_int::try_from(ret).map_err(io::Error::other)?;
     // SAFETY: the kernel has just made this descriptor, and nobody else knows its number.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }

@@ -18,9 +18,9 @@ use nix::errno::Errno;
 use nix::libc::{self, c_long, c_ulong, sock_filter, sock_fprog};
 
 /// Length of one instruction of a filter, in bytes.
-const INSTRUCTION: usize = size_of::<sock_filter>();
+const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 /// No number yet.
-const NONE: i32 = -1;
+const UNSET: i32 = -1;
 
 /// A program, ready for `execve`.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Program {
 
 /// What went wrong in the thread that is filtered.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum LaunchError {
     /// The kernel takes no such filter.
     Filter(io::Error),
     /// The program did not start.
@@ -44,24 +44,24 @@ pub(crate) enum Failure {
 
 /// What the two threads tell each other.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct LaunchState {
     listener: AtomicI32,
     may_start: AtomicBool,
     filter_error: AtomicI32,
     start_error: AtomicI32,
 }
 
-impl Progress {
+impl LaunchState {
     /// Nothing has happened.
     pub(crate) fn new() -> Self {
-        let none = || AtomicI32::new(NONE);
-        Self { listener: none(), may_start: AtomicBool::new(false), filter_error: none(), start_error: none() }
+        let unset = || AtomicI32::new(UNSET);
+        Self { listener: unset(), may_start: AtomicBool::new(false), filter_error: unset(), start_error: unset() }
     }
 
     /// The listener, once, as soon as there is one.
     pub(crate) fn take_listener(&self) -> Option<OwnedFd> {
-        let number = self.listener.swap(NONE, Ordering::AcqRel);
-        if number == NONE {
+        let number = self.listener.swap(UNSET, Ordering::AcqRel);
+        if number == UNSET {
             return None;
         }
         // SAFETY: the kernel made this descriptor for the filtered thread, which never uses it; the swap gives it out once.
@@ -69,24 +69,24 @@ impl Progress {
     }
 
     /// The filtered thread goes on to the program.
-    pub(crate) fn let_start(&self) {
+    pub(crate) fn allow_exec(&self) {
         self.may_start.store(true, Ordering::Release);
     }
 
     /// What went wrong, if something did.
-    pub(crate) fn failure(&self) -> Option<Failure> {
-        let error = |number: &AtomicI32| Some(number.load(Ordering::Acquire)).filter(|number| *number != NONE);
-        let filter = error(&self.filter_error).map(|number| Failure::Filter(io::Error::from_raw_os_error(number)));
-        filter.or_else(|| error(&self.start_error).map(|number| Failure::Start(io::Error::from_raw_os_error(number))))
+    pub(crate) fn failure(&self) -> Option<LaunchError> {
+        let error = |number: &AtomicI32| Some(number.load(Ordering::Acquire)).filter(|number| *number != UNSET);
+        let filter = error(&self.filter_error).map(|number| LaunchError::Filter(io::Error::from_raw_os_error(number)));
+        filter.or_else(|| error(&self.start_error).map(|number| LaunchError::Start(io::Error::from_raw_os_error(number))))
     }
 }
 
 /// Puts this thread under the filters and becomes the program, as soon as the other thread lets it. What goes wrong stands in
 /// `progress`; this thread then waits for the other one to end the process.
-pub(crate) fn enter(program: &Program, filters: &[Vec<u8>], progress: &Progress) -> ! {
-    let mut filters: Vec<Vec<sock_filter>> = filters.iter().map(|filter| instructions(filter)).collect();
+pub(crate) fn exec_filtered(program: &Program, filters: &[Vec<u8>], progress: &LaunchState) -> ! {
+    let mut filters: Vec<Vec<sock_filter>> = filters.iter().map(|filter| decode_filter(filter)).collect();
     let filters: Vec<sock_fprog> = filters.iter_mut().map(|filter| as_program(filter)).collect();
-    let (arguments, environment) = (pointers(&program.arguments), pointers(&program.environment));
+    let (arguments, environment) = (null_terminated_pointers(&program.arguments), null_terminated_pointers(&program.environment));
     // SAFETY: sets no handler. The runtime ignores this signal, and the program would inherit that.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 
@@ -116,29 +116,29 @@ fn install(filters: &[sock_fprog]) -> Result<i32, i32> {
     }
     let listener = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // A signal must not restart a call that waits. Kernels before 5.19 do not know that.
-    let made = match seccomp(listener | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV, last) {
+    let ret = match seccomp(listener | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV, last) {
         Err(libc::EINVAL) => seccomp(listener, last)?,
-        made => made?,
+        ret => ret?,
     };
-    i32::try_from(made).map_err(|_| libc::EBADF)
+    i32::try_from(ret).map_err(|_| libc::EBADF)
 }
 
 fn seccomp(flags: c_ulong, filter: &sock_fprog) -> Result<c_long, i32> {
     // SAFETY: the kernel copies the instructions, which the filter points to; they live until the process ends.
-    let made = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, ptr::from_ref(filter)) };
-    if made < 0 { Err(Errno::last_raw()) } else { Ok(made) }
+    let ret = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, ptr::from_ref(filter)) };
+    if ret < 0 { Err(Errno::last_raw()) } else { Ok(ret) }
 }
 
 /// The rows of a filter, which are in the byte order of this machine.
-fn instructions(filter: &[u8]) -> Vec<sock_filter> {
-    let (rows, _) = filter.as_chunks::<INSTRUCTION>();
-    let row = |[code0, code1, jt, jf, k @ ..]: &[u8; INSTRUCTION]| sock_filter {
+fn decode_filter(filter: &[u8]) -> Vec<sock_filter> {
+    let (chunks, _) = filter.as_chunks::<INSTRUCTION_SIZE>();
+    let decode = |[code0, code1, jt, jf, k @ ..]: &[u8; INSTRUCTION_SIZE]| sock_filter {
         code: u16::from_ne_bytes([*code0, *code1]),
         jt: *jt,
         jf: *jf,
         k: u32::from_ne_bytes(*k),
     };
-    rows.iter().map(row).collect()
+    chunks.iter().map(decode).collect()
 }
 
 /// The kernel refuses a filter whose length is wrong.
@@ -146,6 +146,6 @@ fn as_program(filter: &mut [sock_filter]) -> sock_fprog {
     sock_fprog { len: c_ushort::try_from(filter.len()).unwrap_or(0), filter: filter.as_mut_ptr() }
 }
 
-fn pointers(texts: &[CString]) -> Vec<*const c_char> {
-    texts.iter().map(|text| text.as_ptr()).chain([ptr::null()]).collect()
+fn null_terminated_pointers(strings: &[CString]) -> Vec<*const c_char> {
+    strings.iter().map(|text| text.as_ptr()).chain([ptr::null()]).collect()
 }

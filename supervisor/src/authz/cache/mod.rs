@@ -12,79 +12,79 @@ use nova_engine::engine::Policy;
 use nova_engine::input::Input;
 
 /// Most grants, and most denials, that are kept for one endpoint.
-const ANSWERS: usize = 512;
+const MAX_ENTRIES: usize = 512;
 /// Longest path and method together, in bytes, of an input that is kept: with [`ANSWERS`], half a megabyte per endpoint.
-const TEXT_MAX: usize = 256;
+const MAX_INPUT_LEN: usize = 256;
 /// Most endpoints in memory; no node has more busy ones. One more pushes out the one that was looked up longest ago.
-const ENDPOINTS: usize = 256;
+const MAX_ENDPOINTS: usize = 256;
 
 /// Answers of one bundle, by endpoint and whole input.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct DecisionCache {
     /// The bundle as all threads share it. Held, so that no other bundle can be allocated at its address.
     shared: Option<Arc<Policy>>,
     /// The same bundle with a reference count of this thread's own: cores that change one count wait for each other.
-    own: Option<Arc<Policy>>,
-    endpoints: HashMap<Box<str>, Answers>,
+    local: Option<Arc<Policy>>,
+    endpoints: HashMap<Box<str>, EndpointDecisions>,
     /// Number of lookups so far.
     clock: u64,
 }
 
 /// What is kept of one endpoint.
 #[derive(Default)]
-struct Answers {
+struct EndpointDecisions {
     granted: HashMap<Arc<Input>, Decision>,
     denied: HashMap<Arc<Input>, Decision>,
     /// [`Memory::clock`] at the last lookup.
-    asked: u64,
+    last_used: u64,
 }
 
-impl Memory {
+impl DecisionCache {
     /// Switches to `live`, the active bundle, and gives this thread's handle to it. Another bundle empties the memory.
-    pub(super) fn follow(&mut self, live: Option<&Arc<Policy>>) -> Option<Arc<Policy>> {
-        if self.shared.as_ref().map(Arc::as_ptr) != live.map(Arc::as_ptr) {
+    pub(super) fn sync_policy(&mut self, active: Option<&Arc<Policy>>) -> Option<Arc<Policy>> {
+        if self.shared.as_ref().map(Arc::as_ptr) != active.map(Arc::as_ptr) {
             self.endpoints.clear();
-            self.shared = live.cloned();
-            self.own = live.map(|policy| Arc::new(Policy::clone(policy)));
+            self.shared = active.cloned();
+            self.local = active.map(|policy| Arc::new(Policy::clone(policy)));
         }
-        self.own.clone()
+        self.local.clone()
     }
 
     /// The answer to an equal input of this endpoint on the bundle of the last [`Memory::follow`].
-    pub(super) fn recall(&mut self, endpoint: &str, input: &Input) -> Option<(Arc<Input>, Decision)> {
+    pub(super) fn get(&mut self, endpoint: &str, input: &Input) -> Option<(Arc<Input>, Decision)> {
         self.clock += 1;
-        let answers = self.endpoints.get_mut(endpoint)?;
-        answers.asked = self.clock;
-        let (input, decision) = answers.granted.get_key_value(input).or_else(|| answers.denied.get_key_value(input))?;
+        let decisions = self.endpoints.get_mut(endpoint)?;
+        decisions.last_used = self.clock;
+        let (input, decision) = decisions.granted.get_key_value(input).or_else(|| decisions.denied.get_key_value(input))?;
         Some((Arc::clone(input), decision.clone()))
     }
 
     /// Keeps a decision of the bundle of the last [`Memory::follow`]. An engine failure is not kept, and neither is a
     /// decision about a token, which must not outlive the token.
     #[allow(clippy::mutable_key_type, reason = "an input keeps its own hash, which is no part of what is compared")]
-    pub(super) fn keep(&mut self, endpoint: &str, input: &Arc<Input>, decision: &Decision) {
-        let text = input.path().map_or(0, str::len) + input.method().map_or(0, str::len);
-        if decision.reason == DecisionReason::EngineError || input.token().is_some() || text > TEXT_MAX {
+    pub(super) fn insert(&mut self, endpoint: &str, input: &Arc<Input>, decision: &Decision) {
+        let len = input.path().map_or(0, str::len) + input.method().map_or(0, str::len);
+        if decision.reason == DecisionReason::EngineError || input.token().is_some() || len > MAX_INPUT_LEN {
             return;
         }
         if !self.endpoints.contains_key(endpoint) {
-            self.make_room();
-            self.endpoints.insert(endpoint.into(), Answers { asked: self.clock, ..Answers::default() });
+            self.evict_if_full();
+            self.endpoints.insert(endpoint.into(), EndpointDecisions { last_used: self.clock, ..EndpointDecisions::default() });
         }
-        let Some(answers) = self.endpoints.get_mut(endpoint) else { return };
-        let kept = if decision.allow { &mut answers.granted } else { &mut answers.denied };
-        if kept.len() >= ANSWERS {
-            kept.clear();
+        let Some(decisions) = self.endpoints.get_mut(endpoint) else { return };
+        let entries = if decision.allow { &mut decisions.granted } else { &mut decisions.denied };
+        if entries.len() >= MAX_ENTRIES {
+            entries.clear();
         }
-        kept.insert(Arc::clone(input), decision.clone());
+        entries.insert(Arc::clone(input), decision.clone());
     }
 
     /// Forgets the endpoint that was looked up longest ago, if there is no room for another one.
-    fn make_room(&mut self) {
-        if self.endpoints.len() < ENDPOINTS {
+    fn evict_if_full(&mut self) {
+        if self.endpoints.len() < MAX_ENDPOINTS {
             return;
         }
-        let oldest = self.endpoints.iter().min_by_key(|(_, answers)| answers.asked).map(|(name, _)| name.clone());
+        let oldest = self.endpoints.iter().min_by_key(|(_, decisions)| decisions.last_used).map(|(name, _)| name.clone());
         if let Some(oldest) = oldest {
             self.endpoints.remove(&oldest);
         }

@@ -12,9 +12,9 @@ fn path(text: &str) -> CanonicalPath {
     CanonicalPath::parse(text.as_bytes()).expect("a path")
 }
 
-fn call(source: &str, to: &str) -> Arc<Input> {
+fn request_input(source: &str, target: &str) -> Arc<Input> {
     let host = Host::parse("a.example").expect("a host");
-    Arc::new(Input::egress_request(source, &host, 443, "GET", &path(to)))
+    Arc::new(Input::egress_request(source, &host, 443, "GET", &path(target)))
 }
 
 fn granted() -> Decision {
@@ -28,53 +28,53 @@ fn denied() -> Decision {
 
 /// A caller that asks for a new path every time forgets its own denials at most.
 #[test]
-fn hostile_paths_of_one_endpoint_push_out_no_answer_of_another_and_no_grant_of_its_own() {
-    let mut memory = Memory::default();
-    let (others, own) = (call("b", "/v1"), call("x", "/v1"));
-    memory.keep("pod-b", &others, &granted());
-    memory.keep("pod-x", &own, &granted());
-    for n in 0..10 * ANSWERS {
-        memory.keep("pod-x", &call("x", &format!("/{n}")), &denied());
+fn isolates_eviction() {
+    let mut cache = DecisionCache::default();
+    let (others, own) = (request_input("b", "/v1"), request_input("x", "/v1"));
+    cache.insert("pod-b", &others, &granted());
+    cache.insert("pod-x", &own, &granted());
+    for n in 0..10 * MAX_ENTRIES {
+        cache.insert("pod-x", &request_input("x", &format!("/{n}")), &denied());
     }
-    assert!(memory.recall("pod-b", &others).is_some() && memory.recall("pod-x", &own).is_some());
-    for n in 0..10 * ANSWERS {
-        memory.keep("pod-x", &call("x", &format!("/granted/{n}")), &granted());
+    assert!(cache.get("pod-b", &others).is_some() && cache.get("pod-x", &own).is_some());
+    for n in 0..10 * MAX_ENTRIES {
+        cache.insert("pod-x", &request_input("x", &format!("/granted/{n}")), &granted());
     }
-    assert!(memory.recall("pod-b", &others).is_some());
-    assert!(memory.recall("pod-x", &own).is_none(), "its own end is reached");
+    assert!(cache.get("pod-b", &others).is_some());
+    assert!(cache.get("pod-x", &own).is_none(), "its own end is reached");
 }
 
 #[test]
-fn what_is_kept_has_an_end_per_endpoint_in_length_and_in_endpoints() {
-    let mut memory = Memory::default();
-    for n in 0..3 * ANSWERS {
-        memory.keep("pod-x", &call("x", &format!("/{n}")), &granted());
-        memory.keep("pod-x", &call("x", &format!("/no/{n}")), &denied());
-        let answers = &memory.endpoints["pod-x"];
-        assert!(answers.granted.len() <= ANSWERS && answers.denied.len() <= ANSWERS);
+fn enforces_size_limits() {
+    let mut cache = DecisionCache::default();
+    for n in 0..3 * MAX_ENTRIES {
+        cache.insert("pod-x", &request_input("x", &format!("/{n}")), &granted());
+        cache.insert("pod-x", &request_input("x", &format!("/no/{n}")), &denied());
+        let decisions = &cache.endpoints["pod-x"];
+        assert!(decisions.granted.len() <= MAX_ENTRIES && decisions.denied.len() <= MAX_ENTRIES);
     }
-    let long = call("x", &format!("/{}", "a".repeat(TEXT_MAX)));
-    memory.keep("pod-x", &long, &granted());
-    assert!(memory.recall("pod-x", &long).is_none());
-    let busy = call("busy", "/");
-    memory.keep("pod-busy", &busy, &granted());
-    for n in 0..3 * ENDPOINTS {
-        memory.keep(&format!("pod-{n}"), &call("x", "/"), &granted());
-        assert!(memory.recall("pod-busy", &busy).is_some(), "one that is asked stays");
-        assert!(memory.endpoints.len() <= ENDPOINTS);
+    let long = request_input("x", &format!("/{}", "a".repeat(MAX_INPUT_LEN)));
+    cache.insert("pod-x", &long, &granted());
+    assert!(cache.get("pod-x", &long).is_none());
+    let busy = request_input("busy", "/");
+    cache.insert("pod-busy", &busy, &granted());
+    for n in 0..3 * MAX_ENDPOINTS {
+        cache.insert(&format!("pod-{n}"), &request_input("x", "/"), &granted());
+        assert!(cache.get("pod-busy", &busy).is_some(), "one that is asked stays");
+        assert!(cache.endpoints.len() <= MAX_ENDPOINTS);
     }
 }
 
 #[test]
-fn an_answer_is_for_the_whole_input_of_its_own_endpoint_and_for_one_bundle() {
-    let mut memory = Memory::default();
-    let (one, two) = (policy(1, NodeData::default()), policy(2, NodeData::default()));
-    assert!(memory.follow(Some(&one)).is_some());
-    let input = call("x", "/v1");
-    memory.keep("pod-x", &input, &granted());
-    let (known, decision) = memory.recall("pod-x", &call("x", "/v1")).expect("an equal input");
-    assert!(Arc::ptr_eq(&known, &input) && decision == granted());
-    assert!(memory.recall("pod-y", &input).is_none());
+fn keys_on_input_endpoint_and_bundle() {
+    let mut cache = DecisionCache::default();
+    let (first, second) = (policy(1, NodeData::default()), policy(2, NodeData::default()));
+    assert!(cache.sync_policy(Some(&first)).is_some());
+    let input = request_input("x", "/v1");
+    cache.insert("pod-x", &input, &granted());
+    let (cached, decision) = cache.get("pod-x", &request_input("x", "/v1")).expect("an equal input");
+    assert!(Arc::ptr_eq(&cached, &input) && decision == granted());
+    assert!(cache.get("pod-y", &input).is_none());
     let host = Host::parse("a.example").expect("a host");
     for other in [
         Input::egress_request("x", &host, 443, "GET", &path("/v1/")),
@@ -84,29 +84,29 @@ fn an_answer_is_for_the_whole_input_of_its_own_endpoint_and_for_one_bundle() {
         input.opaque(),
         Input::clone(&input).with_upgrade("websocket"),
     ] {
-        assert!(memory.recall("pod-x", &other).is_none(), "{other:?}");
+        assert!(cache.get("pod-x", &other).is_none(), "{other:?}");
     }
-    assert!(memory.follow(Some(&one)).is_some());
-    assert!(memory.recall("pod-x", &input).is_some(), "the same bundle keeps its answers");
-    assert_eq!(memory.follow(Some(&two)).map(|policy| policy.serial()), Some(2));
-    assert!(memory.recall("pod-x", &input).is_none(), "another one has none yet");
-    memory.keep("pod-x", &input, &denied());
-    assert!(memory.follow(None).is_none());
-    assert!(memory.recall("pod-x", &input).is_none(), "and none is left without a bundle");
+    assert!(cache.sync_policy(Some(&first)).is_some());
+    assert!(cache.get("pod-x", &input).is_some(), "the same bundle keeps its answers");
+    assert_eq!(cache.sync_policy(Some(&second)).map(|policy| policy.serial()), Some(2));
+    assert!(cache.get("pod-x", &input).is_none(), "another one has none yet");
+    cache.insert("pod-x", &input, &denied());
+    assert!(cache.sync_policy(None).is_none());
+    assert!(cache.get("pod-x", &input).is_none(), "and none is left without a bundle");
 }
 
 #[test]
-fn answers_to_tokens_and_failures_of_the_engine_are_not_kept() {
-    let mut memory = Memory::default();
+fn skips_tokens_and_engine_errors() {
+    let mut cache = DecisionCache::default();
     let peer = std::net::IpAddr::from([10, 0, 0, 1]);
     let request = Input::ingress_request("a", "https", &Peer::Anonymous, peer, "GET", &path("/v1"));
     let token = Token { issuer: "https://issuer.example".into(), subject: None, claims: BTreeMap::new() };
     let with_token = Arc::new(request.with_token(Arc::new(token)));
     assert!(with_token.token().is_some());
-    memory.keep("pod-a", &with_token, &granted());
-    memory.keep("pod-a", &with_token, &denied());
-    assert!(memory.recall("pod-a", &with_token).is_none());
-    let input = call("x", "/v1");
-    memory.keep("pod-x", &input, &Decision::deny(DecisionReason::EngineError));
-    assert!(memory.recall("pod-x", &input).is_none());
+    cache.insert("pod-a", &with_token, &granted());
+    cache.insert("pod-a", &with_token, &denied());
+    assert!(cache.get("pod-a", &with_token).is_none());
+    let input = request_input("x", "/v1");
+    cache.insert("pod-x", &input, &Decision::deny(DecisionReason::EngineError));
+    assert!(cache.get("pod-x", &input).is_none());
 }

@@ -10,75 +10,75 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 
 use super::BodyError;
-use crate::protocol::framing::deadline::Deadline;
+use crate::protocol::framing::deadline::LazyTimer;
 
 /// How long the other side may keep silent before it gets the body all the same (RFC 9110, section 10.1.1 leaves the time open).
-const SILENCE: Duration = Duration::from_secs(1);
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const WAITS: u8 = 0;
-const GOES: u8 = 1;
-const REFUSED: u8 = 2;
-const OVERTAKEN: u8 = 3;
-const GIVEN_UP: u8 = 4;
+const WAITING: u8 = 0;
+const RELEASED: u8 = 1;
+const REJECTED: u8 = 2;
+const RESPONDED: u8 = 3;
+const ABANDONED: u8 = 4;
 
 /// Lets a held body go. Shared with the reader of the answer, which hyper wants to be able to send to other threads.
 #[derive(Clone, Default)]
-pub struct GoAhead(Arc<Shared>);
+pub struct ContinueSignal(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     state: AtomicU8,
-    body: AtomicWaker,
+    waker: AtomicWaker,
 }
 
-impl GoAhead {
+impl ContinueSignal {
     /// The other side asks for the body.
-    pub fn go(&self) {
-        self.change(WAITS, GOES);
+    pub fn release(&self) {
+        self.transition(WAITING, RELEASED);
     }
 
     /// The other side has answered. A body that it has not asked for by then is not sent when it `refuses`.
-    pub(super) fn answered(&self, refuses: bool) {
-        self.change(WAITS, if refuses { REFUSED } else { OVERTAKEN });
+    pub(super) fn on_final_response(&self, is_rejection: bool) {
+        self.transition(WAITING, if is_rejection { REJECTED } else { RESPONDED });
     }
 
     /// The answer is over, and with it the exchange.
-    pub(super) fn give_up(&self) {
-        self.change(REFUSED, GIVEN_UP);
-        self.change(OVERTAKEN, GIVEN_UP);
+    pub(super) fn abandon(&self) {
+        self.transition(REJECTED, ABANDONED);
+        self.transition(RESPONDED, ABANDONED);
     }
 
-    fn change(&self, from: u8, to: u8) {
+    fn transition(&self, from: u8, to: u8) {
         if self.0.state.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok() {
-            self.0.body.wake();
+            self.0.waker.wake();
         }
     }
 }
 
 /// The body's side of a [`GoAhead`].
-pub(super) struct WaitForGoAhead {
-    ahead: GoAhead,
-    silence: Deadline,
+pub(super) struct ContinueWaiter {
+    signal: ContinueSignal,
+    timer: LazyTimer,
 }
 
-impl WaitForGoAhead {
-    pub(super) fn by(ahead: GoAhead) -> Self {
-        Self { ahead, silence: Deadline::default() }
+impl ContinueWaiter {
+    pub(super) fn new(signal: ContinueSignal) -> Self {
+        Self { signal, timer: LazyTimer::default() }
     }
 
     /// Ready when the body may be sent, or must not be any more. To be polled until its first piece has come.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        self.ahead.0.body.register(cx.waker());
-        match self.ahead.0.state.load(Ordering::Acquire) {
-            WAITS => {
-                self.silence.start(SILENCE);
-                ready!(self.silence.poll(cx));
-                self.ahead.go();
+        self.signal.0.waker.register(cx.waker());
+        match self.signal.0.state.load(Ordering::Acquire) {
+            WAITING => {
+                self.timer.start(CONTINUE_TIMEOUT);
+                ready!(self.timer.poll(cx));
+                self.signal.release();
                 Poll::Ready(Ok(()))
             }
-            GOES | OVERTAKEN => Poll::Ready(Ok(())),
-            REFUSED => Poll::Pending,
-            _ => Poll::Ready(Err(BodyError::gone(None))),
+            RELEASED | RESPONDED => Poll::Ready(Ok(())),
+            REJECTED => Poll::Pending,
+            _ => Poll::Ready(Err(BodyError::client_aborted(None))),
         }
     }
 }

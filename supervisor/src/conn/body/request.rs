@@ -14,44 +14,44 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::expect::{GoAhead, WaitForGoAhead};
-use super::{BodyError, Rest, announced_length};
+use super::expect::{ContinueSignal, ContinueWaiter};
+use super::{BodyError, StreamDrain, content_length};
 use crate::conn::paced::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
-use crate::protocol::framing::{Limits, Refusal, check_trailers};
+use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers};
 use crate::protocol::headers::strip_trailers;
 
 /// How much of a request body has passed, shared with the code that waits for the answer.
 #[derive(Default)]
-pub struct Meter {
+pub struct RequestBodyMeter {
     bytes: Cell<u64>,
     done: Cell<bool>,
-    broke_off: Cell<bool>,
-    late: Cell<bool>,
+    aborted: Cell<bool>,
+    timed_out: Cell<bool>,
     bad_chunks: Cell<bool>,
     last_progress: Cell<Option<Instant>>,
-    refusal: Cell<Option<Refusal>>,
-    ahead: OnceCell<GoAhead>,
+    rejection: Cell<Option<RejectReason>>,
+    continue_signal: OnceCell<ContinueSignal>,
 }
 
-impl Meter {
+impl RequestBodyMeter {
     /// The head of the final answer has come, and `refuses` says whether it is a refusal.
-    pub fn answered(&self, refuses: bool) {
-        if let Some(ahead) = self.ahead.get() {
-            ahead.answered(refuses);
+    pub fn on_response(&self, rejected: bool) {
+        if let Some(signal) = self.continue_signal.get() {
+            signal.on_final_response(rejected);
         }
     }
 
     /// What lets the body go, if its sender holds it back.
     #[must_use]
-    pub fn ahead(&self) -> Option<GoAhead> {
-        self.ahead.get().cloned()
+    pub fn continue_signal(&self) -> Option<ContinueSignal> {
+        self.continue_signal.get().cloned()
     }
 
     /// The answer is over.
-    pub(super) fn give_up(&self) {
-        if let Some(ahead) = self.ahead.get() {
-            ahead.give_up();
+    pub(super) fn on_response_end(&self) {
+        if let Some(signal) = self.continue_signal.get() {
+            signal.abandon();
         }
     }
 
@@ -69,14 +69,14 @@ impl Meter {
 
     /// Whether the body ended with an error.
     #[must_use]
-    pub fn broke_off(&self) -> bool {
-        self.broke_off.get()
+    pub fn is_aborted(&self) -> bool {
+        self.aborted.get()
     }
 
     /// Whether the body was given up because its sender stood still.
     #[must_use]
-    pub fn is_late(&self) -> bool {
-        self.late.get()
+    pub fn is_timed_out(&self) -> bool {
+        self.timed_out.get()
     }
 
     /// Returns whether the body was aborted because its `aws-chunked` framing is invalid.
@@ -98,52 +98,52 @@ impl Meter {
 
     /// Why the body was refused on its way, if it was. For HTTP/1 the gate knows it.
     #[must_use]
-    pub fn refusal(&self) -> Option<Refusal> {
-        self.refusal.get()
+    pub fn rejection(&self) -> Option<RejectReason> {
+        self.rejection.get()
     }
 }
 
 /// A request body as it comes from the caller.
-pub enum Inbound {
+pub enum InboundBody {
     /// From hyper, of HTTP/1.
     Http1(Incoming),
     /// A stream of HTTP/2.
-    Http2(StreamBody),
+    Http2(Http2RequestBody),
     /// No body.
     Empty,
     /// A body that was read before, with its place among those held whole.
-    Whole(Bytes, #[allow(dead_code, reason = "held")] OwnedSemaphorePermit),
+    Buffered(Bytes, #[allow(dead_code, reason = "held")] OwnedSemaphorePermit),
 }
 
 /// Why a body could not be read whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadError {
+pub enum BufferBodyError {
     /// There is more than may be read.
     TooLong,
     /// It stood still for too long.
-    Late,
+    TimedOut,
     /// It broke off.
-    Broken,
+    Aborted,
 }
 
 /// The receiving half of an HTTP/2 stream. Its window opens as its bytes go on, so whoever takes them slowly holds the
 /// caller back.
-pub struct StreamBody {
-    rest: Rc<Rest>,
+pub struct Http2RequestBody {
+    drain: Rc<StreamDrain>,
     data_done: bool,
     /// Bytes of the announced length that are still to come; h2 holds the caller to it.
-    left: Option<u64>,
+    remaining: Option<u64>,
     /// The first piece, if it came while `begin` waited.
-    first: Option<Bytes>,
+    first_chunk: Option<Bytes>,
 }
 
-impl Inbound {
+impl InboundBody {
     /// The body of a request with these headers, and what is left of it when it is dropped.
     #[must_use]
-    pub fn of_stream(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<Rest>) {
-        let left = if stream.is_end_stream() { Some(0) } else { announced_length(headers) };
-        let rest = Rc::new(Rest::new(stream));
-        (Self::Http2(StreamBody { rest: Rc::clone(&rest), data_done: false, left, first: None }), rest)
+    pub fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
+        let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
+        let drain = Rc::new(StreamDrain::new(stream));
+        (Self::Http2(Http2RequestBody { drain: Rc::clone(&drain), data_done: false, remaining, first_chunk: None }), drain)
     }
 
     /// Whether nothing comes any more.
@@ -151,57 +151,57 @@ impl Inbound {
     pub fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
-            Self::Http2(body) => body.first.is_none() && body.rest.stream().is_end_stream(),
-            Self::Whole(left, _) => left.is_empty(),
+            Self::Http2(body) => body.first_chunk.is_none() && body.drain.stream().is_end_stream(),
+            Self::Buffered(remaining, _) => remaining.is_empty(),
             Self::Empty => true,
         }
     }
 
     /// Waits until it is known whether there is a body. Some clients end every request by an empty piece of its own,
     /// also one that has no body.
-    pub async fn begin(&mut self) {
+    pub async fn wait_for_start(&mut self) {
         if let Self::Http2(body) = self {
             poll_fn(|cx| body.poll_first(cx)).await;
         }
     }
 
     /// Whether all is there that was announced: the end of a stream of HTTP/2 may still be on its way.
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.is_end_stream() || self.size_hint().exact() == Some(0)
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
-            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|_| BodyError::gone(None)),
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|_| BodyError::client_aborted(None)),
             Self::Http2(body) => body.poll_frame(cx),
             Self::Empty => Poll::Ready(None),
-            Self::Whole(left, _) if left.is_empty() => Poll::Ready(None),
-            Self::Whole(left, _) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(left))))),
+            Self::Buffered(remaining, _) if remaining.is_empty() => Poll::Ready(None),
+            Self::Buffered(remaining, _) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(remaining))))),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Http1(body) => body.size_hint(),
-            Self::Http2(body) => body.left.map_or_else(SizeHint::default, SizeHint::with_exact),
-            Self::Whole(left, _) => SizeHint::with_exact(left.len() as u64),
+            Self::Http2(body) => body.remaining.map_or_else(SizeHint::default, SizeHint::with_exact),
+            Self::Buffered(remaining, _) => SizeHint::with_exact(remaining.len() as u64),
             Self::Empty => SizeHint::with_exact(0),
         }
     }
 }
 
-impl From<Incoming> for Inbound {
+impl From<Incoming> for InboundBody {
     fn from(body: Incoming) -> Self {
         Self::Http1(body)
     }
 }
 
-impl StreamBody {
+impl Http2RequestBody {
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut stream = self.rest.stream();
-        while !self.data_done && self.first.is_none() && !stream.is_end_stream() {
+        let mut stream = self.drain.stream();
+        while !self.data_done && self.first_chunk.is_none() && !stream.is_end_stream() {
             match ready!(stream.poll_data(cx)) {
-                Some(Ok(data)) => self.first = Some(data).filter(|data| !data.is_empty()),
+                Some(Ok(data)) => self.first_chunk = Some(data).filter(|data| !data.is_empty()),
                 Some(Err(_)) => break,
                 None => self.data_done = true,
             }
@@ -210,10 +210,10 @@ impl StreamBody {
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let mut stream = self.rest.stream();
-        while !self.data_done || self.first.is_some() {
-            let next = match self.first.take() {
-                Some(first) => Some(Ok(first)),
+        let mut stream = self.drain.stream();
+        while !self.data_done || self.first_chunk.is_some() {
+            let next = match self.first_chunk.take() {
+                Some(first_chunk) => Some(Ok(first_chunk)),
                 None => ready!(stream.poll_data(cx)),
             };
             match next {
@@ -222,51 +222,51 @@ impl StreamBody {
                 Some(Ok(data)) => {
                     // Fails only on a stream that is over, which has no window any more.
                     let _ = stream.flow_control().release_capacity(data.len());
-                    self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+                    self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
-                Some(Err(error)) => return Poll::Ready(Some(Err(BodyError::gone(error.reason())))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(BodyError::client_aborted(error.reason())))),
                 None => self.data_done = true,
             }
         }
-        let trailers = ready!(stream.poll_trailers(cx)).map_err(|error| BodyError::gone(error.reason()))?;
+        let trailers = ready!(stream.poll_trailers(cx)).map_err(|error| BodyError::client_aborted(error.reason()))?;
         let Some(trailers) = trailers else { return Poll::Ready(None) };
-        Poll::Ready(Some(match check_trailers(&trailers, true, &Limits::default()) {
+        Poll::Ready(Some(match check_trailers(&trailers, true, &MessageLimits::default()) {
             Ok(()) => Ok(Frame::trailers(trailers)),
-            Err(refusal) => Err(BodyError::refused(refusal)),
+            Err(rejection) => Err(BodyError::invalid_trailers(rejection)),
         }))
     }
 }
 
-impl Drop for StreamBody {
+impl Drop for Http2RequestBody {
     fn drop(&mut self) {
-        self.rest.let_go();
+        self.drain.release();
     }
 }
 
 /// A request body on its way to the upstream.
 pub struct RequestBody {
-    inner: Inbound,
-    meter: Rc<Meter>,
-    flow: PacedBody,
+    inner: InboundBody,
+    meter: Rc<RequestBodyMeter>,
+    paced: PacedBody,
     signer: Option<Box<ChunkSigner>>,
-    held: Option<WaitForGoAhead>,
+    continue_wait: Option<ContinueWaiter>,
 }
 
 impl RequestBody {
     /// Wraps `inner`, and counts what passes.
     #[must_use]
-    pub fn new(inner: impl Into<Inbound>) -> (Self, Rc<Meter>) {
+    pub fn new(inner: impl Into<InboundBody>) -> (Self, Rc<RequestBodyMeter>) {
         let inner = inner.into();
-        let meter = Rc::new(Meter::default());
-        meter.done.set(inner.is_whole());
-        (Self { inner, meter: Rc::clone(&meter), flow: PacedBody::default(), signer: None, held: None }, meter)
+        let meter = Rc::new(RequestBodyMeter::default());
+        meter.done.set(inner.is_complete());
+        (Self { inner, meter: Rc::clone(&meter), paced: PacedBody::default(), signer: None, continue_wait: None }, meter)
     }
 
     /// The same, under rules.
     #[must_use]
-    pub fn under(self, rules: BodyRules) -> Self {
-        Self { flow: PacedBody::under(Some(rules)), ..self }
+    pub fn with_rules(self, rules: BodyRules) -> Self {
+        Self { paced: PacedBody::new(Some(rules)), ..self }
     }
 
     /// Replaces the signatures of an `aws-chunked` body as it streams.
@@ -279,76 +279,76 @@ impl RequestBody {
     ///
     /// # Errors
     /// Fails if the body is longer than `limit` bytes, times out or is aborted.
-    pub async fn read(&mut self, limit: usize) -> Result<Vec<u8>, ReadError> {
+    pub async fn read(&mut self, limit: usize) -> Result<Vec<u8>, BufferBodyError> {
         if self.size_hint().lower() > limit as u64 {
-            return Err(ReadError::TooLong);
+            return Err(BufferBodyError::TooLong);
         }
-        let mut whole = Vec::new();
+        let mut buffer = Vec::new();
         while let Some(frame) = self.frame().await {
-            let frame = frame.map_err(|_| if self.meter.is_late() { ReadError::Late } else { ReadError::Broken })?;
+            let frame = frame.map_err(|_| if self.meter.is_timed_out() { BufferBodyError::TimedOut } else { BufferBodyError::Aborted })?;
             let data = frame.into_data().unwrap_or_default();
-            if whole.len() + data.len() > limit {
-                return Err(ReadError::TooLong);
+            if buffer.len() + data.len() > limit {
+                return Err(BufferBodyError::TooLong);
             }
             // Memory limits act between reads, so the buffer grows only with the data, and in small steps.
-            if whole.capacity() - whole.len() < data.len() {
-                whole.reserve_exact(data.len().max(whole.len() / 8));
+            if buffer.capacity() - buffer.len() < data.len() {
+                buffer.reserve_exact(data.len().max(buffer.len() / 8));
             }
-            whole.extend_from_slice(&data);
+            buffer.extend_from_slice(&data);
         }
-        Ok(whole)
+        Ok(buffer)
     }
 
     /// A body that was read before and is sent as `bytes`. `meter` goes on saying how much came from the caller: what
     /// is sent may be longer by a secret.
     #[must_use]
-    pub fn whole(bytes: Bytes, meter: &Rc<Meter>, place: OwnedSemaphorePermit) -> Self {
+    pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
         Self {
-            inner: Inbound::Whole(bytes, place),
+            inner: InboundBody::Buffered(bytes, permit),
             meter: Rc::clone(meter),
-            flow: PacedBody::default(),
+            paced: PacedBody::default(),
             signer: None,
-            held: None,
+            continue_wait: None,
         }
     }
 
     /// The same, not read before `ahead` lets it go.
     #[must_use]
-    pub fn held_by(self, ahead: GoAhead) -> Self {
+    pub fn with_continue_signal(self, signal: ContinueSignal) -> Self {
         // Never fails: a body that was just made has no `GoAhead` yet.
-        let _ = self.meter.ahead.set(ahead.clone());
-        Self { held: Some(WaitForGoAhead::by(ahead)), ..self }
+        let _ = self.meter.continue_signal.set(signal.clone());
+        Self { continue_wait: Some(ContinueWaiter::new(signal)), ..self }
     }
 
     fn poll_unsigned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some(held) = &mut self.held
-            && let Err(error) = ready!(held.poll(cx))
+        if let Some(continue_wait) = &mut self.continue_wait
+            && let Err(error) = ready!(continue_wait.poll(cx))
         {
-            self.meter.broke_off.set(true);
+            self.meter.aborted.set(true);
             return Poll::Ready(Some(Err(error)));
         }
-        let mut frame = ready!(self.flow.poll(cx, |cx| self.inner.poll_frame(cx), || BodyError::Late));
-        self.held = None;
+        let mut frame = ready!(self.paced.poll(cx, |cx| self.inner.poll_frame(cx), || BodyError::TimedOut));
+        self.continue_wait = None;
         match &mut frame {
             Some(Ok(frame)) => {
-                let data = frame.data_ref().filter(|_| !matches!(self.inner, Inbound::Whole(..)));
+                let data = frame.data_ref().filter(|_| !matches!(self.inner, InboundBody::Buffered(..)));
                 self.meter.bytes.set(self.meter.bytes.get() + data.map_or(0, Bytes::len) as u64);
                 self.meter.touch();
                 if let Some(trailers) = frame.trailers_mut() {
                     strip_trailers(trailers);
                 }
             }
-            Some(Err(BodyError::Refused { refusal, .. })) => self.meter.refusal.set(Some(*refusal)),
-            Some(Err(BodyError::Late)) => self.meter.late.set(true),
+            Some(Err(BodyError::InvalidTrailers { refusal: rejection, .. })) => self.meter.rejection.set(Some(*rejection)),
+            Some(Err(BodyError::TimedOut)) => self.meter.timed_out.set(true),
             Some(Err(_)) | None => {}
         }
         // Whoever gets trailers may not ask for the end behind them.
         let is_last = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
-        let ended = is_last || self.flow.is_empty() && self.inner.is_whole();
+        let finished = is_last || self.paced.is_empty() && self.inner.is_complete();
         let failed = matches!(frame, Some(Err(_)));
-        self.meter.done.set(ended && !failed);
-        self.meter.broke_off.set(failed);
+        self.meter.done.set(finished && !failed);
+        self.meter.aborted.set(failed);
         Poll::Ready(frame)
     }
 }
@@ -365,7 +365,7 @@ impl Body for RequestBody {
             let Some((signer, data)) = this.signer.as_mut().zip(data) else { return Poll::Ready(frame) };
             let Some(signed) = signer.push(data) else {
                 this.meter.bad_chunks.set(true);
-                this.meter.broke_off.set(true);
+                this.meter.aborted.set(true);
                 this.meter.done.set(false);
                 return Poll::Ready(Some(Err(BodyError::BadChunks)));
             };
@@ -377,7 +377,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream() && self.flow.is_empty()
+        self.inner.is_end_stream() && self.paced.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {

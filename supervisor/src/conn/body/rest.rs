@@ -16,19 +16,19 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How long the rest is read after the answer.
-const TIME: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most bytes of the rest that are read.
-const BYTES: usize = 8 * 1024 * 1024;
+const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 
 /// The receiving half of a stream, shared by the body and by the code that reads what the body leaves.
-pub struct Rest {
+pub struct StreamDrain {
     stream: RefCell<RecvStream>,
-    let_go: Notify,
+    released: Notify,
 }
 
-impl Rest {
+impl StreamDrain {
     pub(super) fn new(stream: RecvStream) -> Self {
-        Self { stream: RefCell::new(stream), let_go: Notify::new() }
+        Self { stream: RefCell::new(stream), released: Notify::new() }
     }
 
     pub(super) fn stream(&self) -> RefMut<'_, RecvStream> {
@@ -38,7 +38,7 @@ impl Rest {
     /// Whether h2 has reset the stream by itself, for a fault of the caller such as another length than announced. Only
     /// to be called for a stream that is reset: what is left of its body is lost.
     #[must_use]
-    pub fn is_at_fault(&self) -> bool {
+    pub fn is_protocol_error(&self) -> bool {
         // No waker is needed: on a stream that is over everything is ready.
         let mut cx = Context::from_waker(Waker::noop());
         loop {
@@ -51,29 +51,29 @@ impl Rest {
     }
 
     /// The body is gone: from here on the rest is read and forgotten.
-    pub(super) fn let_go(&self) {
-        self.let_go.notify_one();
+    pub(super) fn release(&self) {
+        self.released.notify_one();
     }
 
     /// Reads and forgets the rest beside `answering`, which says whether the caller got a whole answer.
-    pub async fn beside(&self, answering: impl Future<Output = bool>) {
-        let (answering, forgetting) = (pin!(answering), pin!(self.forget()));
-        match select(answering, forgetting).await {
-            Either::Left((true, forgetting)) if !self.stream().is_end_stream() => {
+    pub async fn drain_during(&self, respond: impl Future<Output = bool>) {
+        let (respond, discard) = (pin!(respond), pin!(self.discard_remaining()));
+        match select(respond, discard).await {
+            Either::Left((true, discard)) if !self.stream().is_end_stream() => {
                 // After that a reset is all that is left to say.
-                let _ = timeout(TIME, forgetting).await;
+                let _ = timeout(DRAIN_TIMEOUT, discard).await;
             }
             Either::Left(_) => {}
-            Either::Right(((), answering)) => _ = answering.await,
+            Either::Right(((), respond)) => _ = respond.await,
         }
     }
 
-    async fn forget(&self) {
-        self.let_go.notified().await;
-        let mut forgotten = 0;
-        while forgotten < BYTES {
+    async fn discard_remaining(&self) {
+        self.released.notified().await;
+        let mut discarded = 0;
+        while discarded < MAX_DRAIN_BYTES {
             let Some(Ok(data)) = poll_fn(|cx| self.stream().poll_data(cx)).await else { return };
-            forgotten += data.len();
+            discarded += data.len();
             // Fails only on a stream that is over, which has no window any more.
             let _ = self.stream().flow_control().release_capacity(data.len());
         }

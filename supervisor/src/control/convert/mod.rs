@@ -12,43 +12,43 @@ use std::time::Duration;
 
 use nova_model::host::Host;
 use nova_model::{
-    Backend, DRAIN_TIMEOUT, DRAIN_TIMEOUT_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS, MAX_DEPENDENCIES,
+    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS, MAX_DEPENDENCIES,
     State, Workload,
 };
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
-use nova_proto::ids::{BootToken, ImageDigest, InvalidId, PodUid, SpiffeId, TenantId, WorkloadId};
-use nova_proto::uds::{Request, SocketFile};
+use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, TenantId, WorkloadId};
+use nova_proto::uds::{SocketRequest, SocketFile};
 use serde_json::Value;
 
-use super::mistakes::Mistakes;
-use super::order::{Key, Rejection, Row, Update};
+use super::mistakes::Diagnostics;
+use super::order::{EndpointKey, Rejection, EndpointResult, Update};
 use super::stream::StreamError;
-use super::why::Why;
+use super::why::PhaseReason;
 
 /// A volume's name has at most 63 bytes, and a file's 255.
-const MAX_DELIVERY: usize = 63 + 1 + 255;
+const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 
 /// Converts one update of a stream, for an instance that serves all that is shared, or `only` one workload.
 ///
 /// # Errors
 /// When the update holds nothing that this build knows.
-pub fn update(message: proto::EndpointUpdate, only: Option<&WorkloadId>) -> Result<Update, StreamError> {
+pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) -> Result<Update, StreamError> {
     use proto::endpoint_update::Op;
     // `live_slots` changes no endpoint: `client` reads it.
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(match op {
         None => return Err(StreamError::NoOperation(revision)),
         Some(Op::Snapshot(proto::Snapshot { endpoints })) => {
-            Update::Snapshot { epoch, rows: endpoints.into_iter().map(|message| endpoint(message, only)).collect() }
+            Update::Snapshot { epoch, rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect() }
         }
-        Some(Op::Upsert(message)) => Update::Upsert(Box::new(endpoint(message, only))),
+        Some(Op::Upsert(message)) => Update::Upsert(Box::new(endpoint(message, dedicated))),
         Some(Op::Remove(proto::EndpointKey { pod_uid, generation })) => match PodUid::new(pod_uid.clone()) {
-            Ok(pod) => Update::Remove(Key { pod, generation }),
+            Ok(pod) => Update::Remove(EndpointKey { pod, generation }),
             Err(error) => Update::Upsert(Box::new(Err(Rejection {
                 pod: pod_uid,
                 generation,
-                why: Why::BadPodUid,
+                reason: PhaseReason::BadPodUid,
                 message: error.to_string(),
             }))),
         },
@@ -59,15 +59,15 @@ pub fn update(message: proto::EndpointUpdate, only: Option<&WorkloadId>) -> Resu
 ///
 /// # Errors
 /// The first mistake as reason, all of them as message.
-pub fn endpoint(message: proto::Endpoint, only: Option<&WorkloadId>) -> Row {
+pub fn endpoint(message: proto::Endpoint, dedicated: Option<&WorkloadId>) -> EndpointResult {
     let (pod, generation) = (message.pod_uid.clone(), message.generation);
-    let mut mistakes = Mistakes::default();
-    check_isolation(&message, only, &mut mistakes);
-    let endpoint = convert(message, &mut mistakes);
-    mistakes.verdict(endpoint, pod, generation)
+    let mut diagnostics = Diagnostics::default();
+    check_isolation(&message, dedicated, &mut diagnostics);
+    let endpoint = convert(message, &mut diagnostics);
+    diagnostics.finish(endpoint, pod, generation)
 }
 
-fn convert(message: proto::Endpoint, mistakes: &mut Mistakes) -> Option<Endpoint> {
+fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<Endpoint> {
     let proto::Endpoint {
         workload_id,
         spiffe_id,
@@ -88,25 +88,25 @@ fn convert(message: proto::Endpoint, mistakes: &mut Mistakes) -> Option<Endpoint
         policy_ref: _, // SERVING always waits until the bundle knows the workload
         image_digest,
     } = message;
-    let who = identity(&workload_id, &spiffe_id, mistakes);
-    let pod_uid = mistakes.keep(Why::BadPodUid, PodUid::new(pod_uid));
-    let ip = nova_model::pod_ip(&workload_ip).map_err(|error| format!("workload_ip: {error}"));
-    let ip = mistakes.keep(Why::BadIp, ip);
-    let other_ip = mistakes.keep(Why::BadIp, self::other_ip(ip, &additional_ips));
-    let state = self::state(state, mistakes);
-    let backend = self::backend(backend, mistakes);
-    let limits = self::limits(limits, mistakes);
+    let ids = identity(&workload_id, &spiffe_id, diagnostics);
+    let pod_uid = diagnostics.check(PhaseReason::BadPodUid, PodUid::new(pod_uid));
+    let ip = nova_model::parse_pod_ip(&workload_ip).map_err(|error| format!("workload_ip: {error}"));
+    let ip = diagnostics.check(PhaseReason::BadIp, ip);
+    let other_ip = diagnostics.check(PhaseReason::BadIp, self::other_ip(ip, &additional_ips));
+    let state = self::state(state, diagnostics);
+    let backend = self::backend(backend, diagnostics);
+    let limits = self::limits(limits, diagnostics);
     let boot_token = match backend {
         // There is no guest that could show one.
         Some(Backend::Uds { .. }) => Some(BootToken::NONE),
-        _ => mistakes.keep(Why::BadToken, nova_model::boot_token(&boot_token)),
+        _ => diagnostics.check(PhaseReason::BadToken, nova_model::parse_boot_token(&boot_token)),
     };
-    let (ports, health) = port::ports(ports, backend.as_ref(), mistakes);
-    let dependencies = self::dependencies(dependencies, mistakes);
-    let credentials = self::credentials(&credentials, mistakes);
-    let drain_timeout = self::drain_timeout(drain_timeout_ms, mistakes);
-    let image = mistakes.keep(Why::BadImage, image(image_digest));
-    let (id, tenant, spiffe_id) = who?;
+    let (ports, health) = port::ports(ports, backend.as_ref(), diagnostics);
+    let dependencies = self::dependencies(dependencies, diagnostics);
+    let credentials = self::credentials(&credentials, diagnostics);
+    let drain_timeout = self::drain_timeout(drain_timeout_ms, diagnostics);
+    let image = diagnostics.check(PhaseReason::BadImage, image(image_digest));
+    let (id, tenant, spiffe_id) = ids?;
     Some(Endpoint {
         workload: Workload { id, tenant, labels: BTreeMap::new(), spiffe_id, ports },
         pod_uid: pod_uid?,
@@ -126,101 +126,101 @@ fn convert(message: proto::Endpoint, mistakes: &mut Mistakes) -> Option<Endpoint
 }
 
 /// Comes first: whose an endpoint is matters more than what else is wrong with it.
-fn check_isolation(message: &proto::Endpoint, only: Option<&WorkloadId>, mistakes: &mut Mistakes) {
+fn check_isolation(message: &proto::Endpoint, dedicated: Option<&WorkloadId>, diagnostics: &mut Diagnostics) {
     match message.isolation.as_str() {
-        "shared" => mistakes.check_instance(only, &message.workload_id, false),
-        "dedicated" => mistakes.check_instance(only, &message.workload_id, true),
-        other => mistakes
-            .add(Why::UnknownIsolation, format!("isolation {other:?} is unknown; write \"shared\" or \"dedicated\"")),
+        "shared" => diagnostics.check_instance(dedicated, &message.workload_id, false),
+        "dedicated" => diagnostics.check_instance(dedicated, &message.workload_id, true),
+        other => diagnostics
+            .add(PhaseReason::UnknownIsolation, format!("isolation {other:?} is unknown; write \"shared\" or \"dedicated\"")),
     }
 }
 
 /// The SPIFFE ID must be this workload's: it decides in whose name the supervisor speaks.
-fn identity(workload: &str, spiffe_id: &str, mistakes: &mut Mistakes) -> Option<(WorkloadId, TenantId, SpiffeId)> {
-    let workload = mistakes.keep(Why::BadWorkload, nova_model::workload_id(workload));
-    let spiffe_id = mistakes.keep(Why::BadSpiffeId, SpiffeId::new(spiffe_id));
+fn identity(workload: &str, spiffe_id: &str, diagnostics: &mut Diagnostics) -> Option<(WorkloadId, TenantId, SpiffeId)> {
+    let workload = diagnostics.check(PhaseReason::BadWorkload, nova_model::parse_workload_id(workload));
+    let spiffe_id = diagnostics.check(PhaseReason::BadSpiffeId, SpiffeId::new(spiffe_id));
     let (workload, spiffe_id) = (workload?, spiffe_id?);
-    let wrong = || format!("SPIFFE ID {spiffe_id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}");
-    let tenant = mistakes.keep(Why::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(wrong))?;
+    let describe = || format!("SPIFFE ID {spiffe_id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}");
+    let tenant = diagnostics.check(PhaseReason::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(describe))?;
     Some((workload, tenant, spiffe_id))
 }
 
-fn other_ip(first: Option<IpAddr>, texts: &[String]) -> Result<Option<IpAddr>, String> {
-    match texts {
+fn other_ip(first: Option<IpAddr>, addresses: &[String]) -> Result<Option<IpAddr>, String> {
+    match addresses {
         [] => Ok(None),
-        [text] => nova_model::other_pod_ip(first, text).map(Some).map_err(|error| format!("additional_ips: {error}")),
+        [address] => nova_model::parse_other_pod_ip(first, address).map(Some).map_err(|error| format!("additional_ips: {error}")),
         _ => Err(String::from("additional_ips has more than one address; one of the other family is all there can be")),
     }
 }
 
-fn state(state: i32, mistakes: &mut Mistakes) -> Option<State> {
+fn state(state: i32, diagnostics: &mut Diagnostics) -> Option<State> {
     match proto::State::try_from(state) {
         Ok(proto::State::Pending) => Some(State::Pending),
         Ok(proto::State::Ready) => Some(State::Ready),
         Ok(proto::State::Draining) => Some(State::Draining),
         Ok(proto::State::Unspecified) | Err(_) => {
-            mistakes.add(Why::BadState, format!("state {state} is not PENDING, READY or DRAINING"));
+            diagnostics.add(PhaseReason::BadState, format!("state {state} is not PENDING, READY or DRAINING"));
             None
         }
     }
 }
 
-fn backend(backend: Option<ProtoBackend>, mistakes: &mut Mistakes) -> Option<Backend> {
+fn backend(backend: Option<ProtoBackend>, diagnostics: &mut Diagnostics) -> Option<Backend> {
     match backend {
         None => {
-            mistakes
-                .add(Why::WaitingForBackend, "the guest is not there yet: send its CID or socket with the next upsert");
+            diagnostics
+                .add(PhaseReason::WaitingForBackend, "the guest is not there yet: send its CID or socket with the next upsert");
             None
         }
-        Some(ProtoBackend::VsockCid(cid)) => mistakes.keep(Why::BadCid, Backend::vsock(cid)),
+        Some(ProtoBackend::VsockCid(cid)) => diagnostics.check(PhaseReason::BadCid, Backend::vsock(cid)),
         // The group is for whoever makes the directory; we check the user.
         Some(ProtoBackend::Hybrid(proto::HybridVsock { file, vmm_uid, vmm_gid: _, half_close })) => {
-            let wrong = |error| format!("socket file {file:?}: {error}");
-            let file = mistakes.keep(Why::BadSocket, nova_model::socket_file(&file).map_err(wrong))?;
+            let describe = |error| format!("socket file {file:?}: {error}");
+            let file = diagnostics.check(PhaseReason::BadSocket, nova_model::parse_socket_file(&file).map_err(describe))?;
             Some(Backend::Hybrid { file, vmm_uid: Some(vmm_uid), half_close })
         }
         Some(ProtoBackend::Uds(proto::UdsCarrier { file })) => {
-            let wrong = |_| format!("socket file {file:?} is not a name without a path");
-            let file = mistakes.keep(Why::BadSocket, SocketFile::new(&file).map_err(wrong))?;
+            let describe = |_| format!("socket file {file:?} is not a name without a path");
+            let file = diagnostics.check(PhaseReason::BadSocket, SocketFile::new(&file).map_err(describe))?;
             Some(Backend::Uds { file })
         }
     }
 }
 
 /// The fields are the keys of [`Limits`]. Zero, which protobuf cannot tell from absent, is the default everywhere.
-fn limits(message: Option<proto::Limits>, mistakes: &mut Mistakes) -> Limits {
+fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limits {
     let mut limits = Limits::default();
     let Ok(Value::Object(fields)) = serde_json::to_value(message.unwrap_or_default()) else { return limits };
     for (key, value) in fields.iter().filter(|(_, value)| *value != &Value::from(0) && *value != &Value::from(false)) {
-        if let Err(mistake) = limits.set(key, value) {
-            mistakes.note(Why::BadLimit, "", &mistake);
+        if let Err(diagnostic) = limits.set(key, value) {
+            diagnostics.add_diagnostic(PhaseReason::BadLimit, "", &diagnostic);
         }
     }
-    if let Some(mistake) = limits.mistake() {
-        mistakes.note(Why::BadLimit, "", &mistake);
+    if let Some(diagnostic) = limits.validate() {
+        diagnostics.add_diagnostic(PhaseReason::BadLimit, "", &diagnostic);
     }
     limits
 }
 
-fn drain_timeout(millis: Option<u32>, mistakes: &mut Mistakes) -> Duration {
-    let Some(millis) = millis.map(u64::from) else { return DRAIN_TIMEOUT };
-    if !DRAIN_TIMEOUT_MS.contains(&millis) {
-        mistakes.add(Why::BadLimit, format!("drain_timeout_ms {millis} is more than {}", DRAIN_TIMEOUT_MS.end()));
+fn drain_timeout(millis: Option<u32>, diagnostics: &mut Diagnostics) -> Duration {
+    let Some(millis) = millis.map(u64::from) else { return DEFAULT_DRAIN_TIMEOUT };
+    if !DRAIN_TIMEOUT_RANGE_MS.contains(&millis) {
+        diagnostics.add(PhaseReason::BadLimit, format!("drain_timeout_ms {millis} is more than {}", DRAIN_TIMEOUT_RANGE_MS.end()));
     }
     Duration::from_millis(millis)
 }
 
-fn dependencies(messages: Vec<proto::Dependency>, mistakes: &mut Mistakes) -> Vec<Dependency> {
+fn dependencies(messages: Vec<proto::Dependency>, diagnostics: &mut Diagnostics) -> Vec<Dependency> {
     let mut dependencies: Vec<Dependency> = Vec::new();
     if messages.len() > MAX_DEPENDENCIES {
-        mistakes.add(Why::BadDependency, format!("more than {MAX_DEPENDENCIES} dependencies"));
+        diagnostics.add(PhaseReason::BadDependency, format!("more than {MAX_DEPENDENCIES} dependencies"));
     }
     for message in messages.into_iter().take(MAX_DEPENDENCIES) {
-        let place = format!("dependency {:?} port {}: ", message.host, message.port);
-        let read = dependency(&message).map_err(|error| format!("{place}{error}"));
-        let Some(dependency) = mistakes.keep(Why::BadDependency, read) else { continue };
-        if let Some(mistake) = dependency.clash(&dependencies) {
-            mistakes.note(Why::BadDependency, &place, &mistake);
+        let prefix = format!("dependency {:?} port {}: ", message.host, message.port);
+        let parsed = dependency(&message).map_err(|error| format!("{prefix}{error}"));
+        let Some(dependency) = diagnostics.check(PhaseReason::BadDependency, parsed) else { continue };
+        if let Some(diagnostic) = dependency.check_conflict(&dependencies) {
+            diagnostics.add_diagnostic(PhaseReason::BadDependency, &prefix, &diagnostic);
         }
         dependencies.push(dependency);
     }
@@ -234,26 +234,26 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
         return Err(format!("the host is written {name}"));
     }
     let port = port_number(*port).ok_or("the port is not 1 to 65535")?;
-    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::dependency_ip(guest_ip)).transpose()?;
+    let guest_ip = (!guest_ip.is_empty()).then(|| nova_model::parse_dependency_ip(guest_ip)).transpose()?;
     Ok(Dependency { host: name, port, guest_ip })
 }
 
 /// Names only: the node has the values, and the policy says which calls carry a credential.
-fn credentials(names: &[String], mistakes: &mut Mistakes) -> BTreeSet<String> {
+fn credentials(names: &[String], diagnostics: &mut Diagnostics) -> BTreeSet<String> {
     if names.len() > MAX_CREDENTIALS {
-        let (count, most) = (names.len(), MAX_CREDENTIALS);
-        mistakes.add(Why::BadCredential, format!("{count} credentials are more than the {most} that a pod may have"));
+        let (count, max) = (names.len(), MAX_CREDENTIALS);
+        diagnostics.add(PhaseReason::BadCredential, format!("{count} credentials are more than the {max} that a pod may have"));
     }
-    let names = names.iter().take(MAX_CREDENTIALS).map(|name| nova_model::credential_name(name));
-    names.filter_map(|name| mistakes.keep(Why::BadCredential, name)).collect()
+    let names = names.iter().take(MAX_CREDENTIALS).map(|name| nova_model::parse_credential_name(name));
+    names.filter_map(|name| diagnostics.check(PhaseReason::BadCredential, name)).collect()
 }
 
 /// What the pod asked for, for people. Its author wrote it: what is no request, or is longer than one can be, tells nobody anything.
-fn delivery(asked: &str) -> Option<Request> {
-    Some(asked).filter(|asked| asked.len() <= MAX_DELIVERY)?.parse().ok()
+fn delivery(requested: &str) -> Option<SocketRequest> {
+    Some(requested).filter(|requested| requested.len() <= MAX_DELIVERY_LEN)?.parse().ok()
 }
 
-fn image(digest: String) -> Result<Option<ImageDigest>, InvalidId> {
+fn image(digest: String) -> Result<Option<ImageDigest>, InvalidIdError> {
     if digest.is_empty() { Ok(None) } else { ImageDigest::new(digest).map(Some) }
 }
 

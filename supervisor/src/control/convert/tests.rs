@@ -25,26 +25,26 @@ fn port(name: &str, number: u32, target: u32) -> proto::Port {
 }
 
 /// As the shared instance takes it.
-fn endpoint(message: proto::Endpoint) -> Row {
+fn endpoint(message: proto::Endpoint) -> EndpointResult {
     super::endpoint(message, None)
 }
 
 /// The reason with which a message is refused after `change`.
-fn refused(change: impl FnOnce(&mut proto::Endpoint)) -> Why {
+fn rejection_reason(change: impl FnOnce(&mut proto::Endpoint)) -> PhaseReason {
     let mut message = message();
     change(&mut message);
-    endpoint(message).expect_err("must be refused").why
+    endpoint(message).expect_err("must be refused").reason
 }
 
 #[test]
-fn reserved_cids_are_no_guests() {
+fn rejects_reserved_cids() {
     for cid in [0, 1, 2, u32::MAX] {
-        assert_eq!(refused(|m| m.backend = Some(ProtoBackend::VsockCid(cid))), Why::BadCid);
+        assert_eq!(rejection_reason(|m| m.backend = Some(ProtoBackend::VsockCid(cid))), PhaseReason::BadCid);
     }
 }
 
 #[test]
-fn addresses_that_no_workload_can_own_are_refused() {
+fn rejects_unusable_addresses() {
     for ip in [
         "",
         "10.64.3",
@@ -60,12 +60,12 @@ fn addresses_that_no_workload_can_own_are_refused() {
         "::ffff:10.0.0.1",
         "service-a",
     ] {
-        assert_eq!(refused(|m| m.workload_ip = ip.into()), Why::BadIp, "{ip:?}");
+        assert_eq!(rejection_reason(|m| m.workload_ip = ip.into()), PhaseReason::BadIp, "{ip:?}");
     }
 }
 
 #[test]
-fn an_identity_of_another_workload_is_refused() {
+fn rejects_invalid_identity() {
     for id in [
         "",
         "service-a",
@@ -76,45 +76,45 @@ fn an_identity_of_another_workload_is_refused() {
         "spiffe://dev.invalid/ns/t/sa/service-a",
         "spiffe://dev.invalid/t/t/w/service-a?x",
     ] {
-        assert_eq!(refused(|m| m.spiffe_id = id.into()), Why::BadSpiffeId, "{id:?}");
+        assert_eq!(rejection_reason(|m| m.spiffe_id = id.into()), PhaseReason::BadSpiffeId, "{id:?}");
     }
     for id in ["Service", "localhost", "127"] {
-        assert_eq!(refused(|m| m.workload_id = id.into()), Why::BadWorkload, "{id:?}");
+        assert_eq!(rejection_reason(|m| m.workload_id = id.into()), PhaseReason::BadWorkload, "{id:?}");
     }
-    assert_eq!(refused(|m| m.pod_uid = "../pod".into()), Why::BadPodUid);
+    assert_eq!(rejection_reason(|m| m.pod_uid = "../pod".into()), PhaseReason::BadPodUid);
 }
 
 #[test]
-fn a_second_address_is_one_and_of_the_other_family() {
+fn allows_one_address_per_family() {
     for bad in [&["10.64.3.22"][..], &["fe80::1"], &["nowhere"], &["fd00::1", "fd00::2"], &["::ffff:10.64.3.22"]] {
         let bad: Vec<String> = bad.iter().map(ToString::to_string).collect();
-        assert_eq!(refused(|m| m.additional_ips = bad.clone()), Why::BadIp, "{bad:?}");
+        assert_eq!(rejection_reason(|m| m.additional_ips = bad.clone()), PhaseReason::BadIp, "{bad:?}");
     }
-    let mut both = message();
-    both.additional_ips = vec!["fd00::1".into()];
-    let spec = endpoint(both).expect("valid");
+    let mut dual_stack = message();
+    dual_stack.additional_ips = vec!["fd00::1".into()];
+    let spec = endpoint(dual_stack).expect("valid");
     assert_eq!(spec.ips().map(|ip| ip.to_string()).collect::<Vec<_>>(), ["10.64.3.21", "fd00::1"]);
 }
 
 #[test]
-fn what_this_version_does_not_serve_is_refused_instead_of_served_otherwise() {
+fn rejects_unsupported_values() {
     use proto::port::Proto;
-    assert_eq!(refused(|m| m.ports[0].mode = 9), Why::UnsupportedMode);
-    assert_eq!(refused(|m| m.ports[0].protocol = 9), Why::UnsupportedProtocol);
+    assert_eq!(rejection_reason(|m| m.ports[0].mode = 9), PhaseReason::UnsupportedMode);
+    assert_eq!(rejection_reason(|m| m.ports[0].protocol = 9), PhaseReason::UnsupportedProtocol);
     let http_with_header = |m: &mut proto::Endpoint| {
         m.ports[0].protocol = Proto::Http as i32;
         m.ports[0].proxy_protocol_v2 = true;
     };
-    assert_eq!(refused(http_with_header), Why::UnsupportedFeature);
-    assert_eq!(refused(|m| m.isolation = String::new()), Why::UnknownIsolation);
-    assert_eq!(refused(|m| m.isolation = "Shared".into()), Why::UnknownIsolation);
-    assert_eq!(refused(|m| m.isolation = "dedicated".into()), Why::DedicatedNotHere);
-    assert_eq!(refused(|m| m.state = 0), Why::BadState);
-    assert_eq!(refused(|m| m.state = 77), Why::BadState);
+    assert_eq!(rejection_reason(http_with_header), PhaseReason::UnsupportedFeature);
+    assert_eq!(rejection_reason(|m| m.isolation = String::new()), PhaseReason::UnknownIsolation);
+    assert_eq!(rejection_reason(|m| m.isolation = "Shared".into()), PhaseReason::UnknownIsolation);
+    assert_eq!(rejection_reason(|m| m.isolation = "dedicated".into()), PhaseReason::DedicatedNotHere);
+    assert_eq!(rejection_reason(|m| m.state = 0), PhaseReason::BadState);
+    assert_eq!(rejection_reason(|m| m.state = 77), PhaseReason::BadState);
 }
 
 #[test]
-fn an_app_on_the_node_has_one_socket_for_all_ports_and_no_boot_token() {
+fn uds_backend_shares_one_socket() {
     let uds = |file: &str| Some(ProtoBackend::Uds(proto::UdsCarrier { file: file.into() }));
     let mut message = proto::Endpoint { backend: uds("app.sock"), boot_token: Vec::new(), ..message() };
     message.delivery = "uds/app.sock".into();
@@ -124,121 +124,121 @@ fn an_app_on_the_node_has_one_socket_for_all_ports_and_no_boot_token() {
     assert!(spec.workload.ports.iter().all(|port| port.target == socket), "{spec:?}");
     assert_eq!(spec.delivery.map(|delivery| delivery.to_string()).as_deref(), Some("uds/app.sock"));
     // What a pod's author wrote is for people: it never keeps the pod from being served.
-    for nonsense in ["nonsense", format!("{}/a", "v".repeat(400)).as_str()] {
-        let message = proto::Endpoint { delivery: nonsense.into(), ..message.clone() };
+    for invalid in ["nonsense", format!("{}/a", "v".repeat(400)).as_str()] {
+        let message = proto::Endpoint { delivery: invalid.into(), ..message.clone() };
         assert_eq!(endpoint(message).expect("valid").delivery, None);
     }
     message.ports[0].target_unix = "other.sock".into();
-    assert_eq!(endpoint(message).expect_err("two sockets").why, Why::BadTarget);
+    assert_eq!(endpoint(message).expect_err("two sockets").reason, PhaseReason::BadTarget);
     for file in ["", "..", "a/b"] {
-        assert_eq!(refused(|m| m.backend = uds(file)), Why::BadSocket, "{file:?}");
+        assert_eq!(rejection_reason(|m| m.backend = uds(file)), PhaseReason::BadSocket, "{file:?}");
     }
 }
 
 #[test]
-fn a_dedicated_instance_takes_the_dedicated_endpoints_of_its_workload_alone() {
-    let only = WorkloadId::new("service-a").expect("an id");
+fn dedicated_accepts_only_own_workload() {
+    let workload = WorkloadId::new("service-a").expect("an id");
     let dedicated = || proto::Endpoint { isolation: "dedicated".into(), ..message() };
-    assert!(super::endpoint(dedicated(), Some(&only)).is_ok());
+    assert!(super::endpoint(dedicated(), Some(&workload)).is_ok());
     let mut other = dedicated();
     other.workload_id = "service-b".into();
     other.spiffe_id = "spiffe://dev.invalid/t/t/w/service-b".into();
     // What is wrong with it besides hides nothing.
     let shared_and_broken = proto::Endpoint { workload_ip: "nowhere".into(), ..message() };
-    for not_ours in [message(), other, shared_and_broken] {
-        let rejection = super::endpoint(not_ours, Some(&only)).expect_err("another instance's");
-        assert_eq!(rejection.why, Why::OnlyOneWorkload);
+    for foreign in [message(), other, shared_and_broken] {
+        let rejection = super::endpoint(foreign, Some(&workload)).expect_err("another instance's");
+        assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
         assert!(rejection.message.contains("the dedicated pods of service-a"), "{}", rejection.message);
     }
     let unknown = proto::Endpoint { isolation: "Dedicated".into(), ..message() };
-    assert_eq!(super::endpoint(unknown, Some(&only)).expect_err("unknown").why, Why::UnknownIsolation);
+    assert_eq!(super::endpoint(unknown, Some(&workload)).expect_err("unknown").reason, PhaseReason::UnknownIsolation);
 }
 
 #[test]
-fn what_a_port_says_of_a_kind_of_tls_that_it_does_not_speak_is_refused() {
+fn rejects_tls_options_for_wrong_mode() {
     use proto::port::{Mode, Proto};
     let with = |mode: Mode, protocol: Proto, change: fn(&mut proto::Port)| {
         let mut message = message();
         let port = &mut message.ports[0];
         (port.mode, port.protocol) = (mode as i32, protocol as i32);
         change(port);
-        endpoint(message).map_err(|rejection| rejection.why)
+        endpoint(message).map_err(|rejection| rejection.reason)
     };
-    assert_eq!(with(Mode::Tcp, Proto::Raw, |p| p.tls12 = true), Err(Why::BadPort));
-    assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.certificate = "edge".into()), Err(Why::BadPort));
-    assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.strip_token = true), Err(Why::BadPort));
-    assert_eq!(with(Mode::Tls, Proto::Raw, |p| p.strip_token = true), Err(Why::BadPort));
+    assert_eq!(with(Mode::Tcp, Proto::Raw, |p| p.tls12 = true), Err(PhaseReason::BadPort));
+    assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.certificate = "edge".into()), Err(PhaseReason::BadPort));
+    assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.strip_token = true), Err(PhaseReason::BadPort));
+    assert_eq!(with(Mode::Tls, Proto::Raw, |p| p.strip_token = true), Err(PhaseReason::BadPort));
     let all = |p: &mut proto::Port| {
         (p.tls12, p.strip_token) = (true, true);
         p.certificate = "edge".into();
     };
-    let order = with(Mode::Tls, Proto::Http, all).expect("a tls port may say all of it");
+    let spec = with(Mode::Tls, Proto::Http, all).expect("a tls port may say all of it");
     let tls = PortTls { tls12: true, certificate: Some("edge".into()), strip_token: true };
-    assert_eq!((order.workload.ports[0].mode, &order.workload.ports[0].tls), (nova_model::Mode::Tls, &tls));
+    assert_eq!((spec.workload.ports[0].mode, &spec.workload.ports[0].tls), (nova_model::Mode::Tls, &tls));
     assert!(with(Mode::Mtls, Proto::Http, |p| p.tls12 = true).expect("also mtls").workload.ports[0].tls.tls12);
 }
 
 #[test]
-fn ports_that_lead_nowhere_or_exist_twice_are_refused() {
-    assert_eq!(refused(|m| m.ports[0].port = 0), Why::BadPort);
-    assert_eq!(refused(|m| m.ports[0].port = 65_536), Why::BadPort);
-    assert_eq!(refused(|m| m.ports[0].name = "a_b".into()), Why::BadPort);
-    assert_eq!(refused(|m| m.ports[0].target_port = 0), Why::BadTarget);
-    assert_eq!(refused(|m| m.ports[0].target_port = 70_000), Why::BadTarget);
-    assert_eq!(refused(|m| m.ports[0].target_unix = "app.sock".into()), Why::BadTarget);
-    assert!(nova_model::socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL has no other name");
+fn rejects_invalid_and_duplicate_ports() {
+    assert_eq!(rejection_reason(|m| m.ports[0].port = 0), PhaseReason::BadPort);
+    assert_eq!(rejection_reason(|m| m.ports[0].port = 65_536), PhaseReason::BadPort);
+    assert_eq!(rejection_reason(|m| m.ports[0].name = "a_b".into()), PhaseReason::BadPort);
+    assert_eq!(rejection_reason(|m| m.ports[0].target_port = 0), PhaseReason::BadTarget);
+    assert_eq!(rejection_reason(|m| m.ports[0].target_port = 70_000), PhaseReason::BadTarget);
+    assert_eq!(rejection_reason(|m| m.ports[0].target_unix = "app.sock".into()), PhaseReason::BadTarget);
+    assert!(nova_model::parse_socket_file(".s.PGSQL.5432").is_ok(), "PostgreSQL has no other name");
     for file in ["../x", "a/b", ".", "..", "a b"] {
         let change = |m: &mut proto::Endpoint| {
             m.ports[0].target_port = 0;
             m.ports[0].target_unix = file.into();
         };
-        assert_eq!(refused(change), Why::BadTarget, "{file:?}");
+        assert_eq!(rejection_reason(change), PhaseReason::BadTarget, "{file:?}");
     }
-    assert_eq!(refused(|m| m.ports.push(port("other", 443, 1))), Why::DuplicatePort);
-    assert_eq!(refused(|m| m.ports.push(port("https", 444, 1))), Why::DuplicatePort);
+    assert_eq!(rejection_reason(|m| m.ports.push(port("other", 443, 1))), PhaseReason::DuplicatePort);
+    assert_eq!(rejection_reason(|m| m.ports.push(port("https", 444, 1))), PhaseReason::DuplicatePort);
 }
 
 #[test]
-fn grpc_ports_are_served_and_asked_for_health_by_a_connect_alone() {
+fn health_check_must_match_protocol() {
     let mut grpc = message();
     grpc.ports[0].protocol = proto::port::Proto::Grpc as i32;
     assert_eq!(endpoint(grpc.clone()).expect("served").workload.ports[0].protocol, Protocol::Grpc);
     grpc.ports[0].health = Some(proto::HealthCheck { http_path: "/health".into(), ..Default::default() });
-    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/1.1").why, Why::BadHealthCheck);
+    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/1.1").reason, PhaseReason::BadHealthCheck);
     grpc.ports[0].health = Some(proto::HealthCheck { grpc: true, ..Default::default() });
     assert_eq!(endpoint(grpc.clone()).expect("asked in gRPC").workload.ports[0].health, HealthCheck::Grpc);
     grpc.ports[0].protocol = proto::port::Proto::Http as i32;
-    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/2").why, Why::BadHealthCheck);
+    assert_eq!(endpoint(grpc.clone()).expect_err("asked in HTTP/2").reason, PhaseReason::BadHealthCheck);
     grpc.ports[0].protocol = proto::port::Proto::Raw as i32;
     assert_eq!(endpoint(grpc).expect("bytes may be gRPC").workload.ports[0].health, HealthCheck::Grpc);
 }
 
 #[test]
-fn health_checks_are_bounded() {
+fn rejects_invalid_health_checks() {
     let with = |change: fn(&mut proto::HealthCheck)| {
         let mut health = proto::HealthCheck::default();
         change(&mut health);
-        refused(move |m| m.ports[0].health = Some(health))
+        rejection_reason(move |m| m.ports[0].health = Some(health))
     };
     let both = |h: &mut proto::HealthCheck| (h.grpc, h.http_path) = (true, "/healthz".into());
-    assert_eq!(with(both), Why::BadHealthCheck);
-    assert_eq!(with(|h| h.http_path = "healthz".into()), Why::BadHealthCheck);
-    assert_eq!(with(|h| h.http_path = "/a b".into()), Why::BadHealthCheck);
-    assert_eq!(with(|h| h.http_path = "/a\r\nHost: x".into()), Why::BadHealthCheck);
-    assert_eq!(with(|h| h.interval_ms = 1), Why::BadHealthCheck);
-    assert_eq!(with(|h| h.timeout_ms = 100_000), Why::BadHealthCheck);
+    assert_eq!(with(both), PhaseReason::BadHealthCheck);
+    assert_eq!(with(|h| h.http_path = "healthz".into()), PhaseReason::BadHealthCheck);
+    assert_eq!(with(|h| h.http_path = "/a b".into()), PhaseReason::BadHealthCheck);
+    assert_eq!(with(|h| h.http_path = "/a\r\nHost: x".into()), PhaseReason::BadHealthCheck);
+    assert_eq!(with(|h| h.interval_ms = 1), PhaseReason::BadHealthCheck);
+    assert_eq!(with(|h| h.timeout_ms = 100_000), PhaseReason::BadHealthCheck);
 }
 
 #[test]
-fn tokens_sockets_and_dependencies_are_checked() {
-    assert_eq!(refused(|m| m.boot_token = vec![7; 15]), Why::BadToken);
-    assert_eq!(refused(|m| m.image_digest = "latest".into()), Why::BadImage);
-    assert_eq!(refused(|m| m.credentials = (0..65).map(|n| format!("c{n}")).collect()), Why::BadCredential);
-    assert_eq!(refused(|m| m.boot_token = Vec::new()), Why::BadToken);
-    assert_eq!(refused(|m| m.boot_token = vec![0; 16]), Why::BadToken);
+fn validates_tokens_sockets_dependencies() {
+    assert_eq!(rejection_reason(|m| m.boot_token = vec![7; 15]), PhaseReason::BadToken);
+    assert_eq!(rejection_reason(|m| m.image_digest = "latest".into()), PhaseReason::BadImage);
+    assert_eq!(rejection_reason(|m| m.credentials = (0..65).map(|n| format!("c{n}")).collect()), PhaseReason::BadCredential);
+    assert_eq!(rejection_reason(|m| m.boot_token = Vec::new()), PhaseReason::BadToken);
+    assert_eq!(rejection_reason(|m| m.boot_token = vec![0; 16]), PhaseReason::BadToken);
     for file in ["", "../v.sock", "a/v.sock", ".", &"v".repeat(65)] {
         let hybrid = proto::HybridVsock { file: file.into(), ..proto::HybridVsock::default() };
-        assert_eq!(refused(|m| m.backend = Some(ProtoBackend::Hybrid(hybrid))), Why::BadSocket, "{file:?}");
+        assert_eq!(rejection_reason(|m| m.backend = Some(ProtoBackend::Hybrid(hybrid))), PhaseReason::BadSocket, "{file:?}");
     }
     for (host, port, guest_ip) in [
         ("", 1, ""),
@@ -249,19 +249,19 @@ fn tokens_sockets_and_dependencies_are_checked() {
         ("db", 1, "10.0.0.1"),
     ] {
         let dependency = proto::Dependency { host: host.into(), port, guest_ip: guest_ip.into() };
-        assert_eq!(refused(|m| m.dependencies = vec![dependency]), Why::BadDependency, "{host:?} {port} {guest_ip:?}");
+        assert_eq!(rejection_reason(|m| m.dependencies = vec![dependency]), PhaseReason::BadDependency, "{host:?} {port} {guest_ip:?}");
     }
 }
 
 #[test]
-fn all_mistakes_are_told_at_once_and_a_missing_guest_hides_none() {
-    assert_eq!(refused(|m| m.backend = None), Why::WaitingForBackend);
+fn reports_all_errors_together() {
+    assert_eq!(rejection_reason(|m| m.backend = None), PhaseReason::WaitingForBackend);
     let mut bad = message();
     bad.backend = None;
     bad.workload_ip = "nowhere".into();
     bad.boot_token = Vec::new();
     let rejection = endpoint(bad).expect_err("refused");
-    assert_eq!(rejection.why, Why::BadIp);
+    assert_eq!(rejection.reason, PhaseReason::BadIp);
     for part in ["nowhere", "boot token has 0 bytes", "guest is not there yet"] {
         assert!(rejection.message.contains(part), "{part} in {}", rejection.message);
     }
@@ -269,32 +269,32 @@ fn all_mistakes_are_told_at_once_and_a_missing_guest_hides_none() {
 }
 
 #[test]
-fn an_update_without_operation_ends_the_stream() {
+fn rejects_update_without_operation() {
     let empty = proto::EndpointUpdate { revision: 7, ..Default::default() };
     assert_eq!(update(empty, None).expect_err("refused"), StreamError::NoOperation(7));
 }
 
 #[test]
-fn defaults_are_those_of_the_design() {
-    let order = endpoint(message()).expect("valid");
-    assert_eq!(order.drain_timeout, Duration::from_secs(10));
-    assert_eq!(order.limits, Limits::default());
-    assert_eq!(order.limits.max_connections, 4096);
-    assert_eq!(order.health, HealthPlan::default());
-    assert_eq!(order.workload.tenant.as_str(), "t");
-    assert_eq!(order.workload.ports[0].mode, Mode::Mtls);
-    assert_eq!(order.workload.ports[0].protocol, Protocol::Tcp, "an absent protocol is opaque");
+fn applies_defaults() {
+    let spec = endpoint(message()).expect("valid");
+    assert_eq!(spec.drain_timeout, Duration::from_secs(10));
+    assert_eq!(spec.limits, Limits::default());
+    assert_eq!(spec.limits.max_connections, 4096);
+    assert_eq!(spec.health, HealthPlan::default());
+    assert_eq!(spec.workload.tenant.as_str(), "t");
+    assert_eq!(spec.workload.ports[0].mode, Mode::Mtls);
+    assert_eq!(spec.workload.ports[0].protocol, Protocol::Tcp, "an absent protocol is opaque");
 }
 
 #[test]
-fn a_drain_time_of_zero_is_zero_and_an_absent_one_the_default() {
+fn preserves_zero_drain_timeout() {
     let drain =
         |millis| endpoint(proto::Endpoint { drain_timeout_ms: millis, ..message() }).expect("valid").drain_timeout;
     assert_eq!([drain(None), drain(Some(0))], [Duration::from_secs(10), Duration::ZERO]);
 }
 
 #[test]
-fn everything_that_is_asked_for_arrives() {
+fn converts_optional_fields() {
     let mut full = message();
     full.state = proto::State::Ready as i32;
     full.workload_ip = "fd00::5".into();
@@ -311,44 +311,44 @@ fn everything_that_is_asked_for_arrives() {
         unhealthy_after: 2,
         ..Default::default()
     });
-    let order = endpoint(full).expect("valid");
-    assert_eq!(order.state, State::Ready);
-    assert_eq!(order.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
-    assert_eq!(order.limits.destination_connections(), 5, "all that there may be");
-    assert_eq!(order.drain_timeout, Duration::from_millis(1500));
+    let spec = endpoint(full).expect("valid");
+    assert_eq!(spec.state, State::Ready);
+    assert_eq!(spec.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
+    assert_eq!(spec.limits.destination_connections(), 5, "all that there may be");
+    assert_eq!(spec.drain_timeout, Duration::from_millis(1500));
     assert_eq!(
-        order.dependencies,
+        spec.dependencies,
         [Dependency {
             host: Host::parse("db.t.nova").expect("a name"),
             port: 5432,
             guest_ip: "127.0.1.1".parse().ok()
         }]
     );
-    assert_eq!(order.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
-    assert_eq!(order.workload.ports[0].health, HealthCheck::Http("/healthz".into()));
+    assert_eq!(spec.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
+    assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/healthz".into()));
     let plan =
         HealthPlan { interval: Duration::from_millis(500), timeout: Duration::from_millis(100), unhealthy_after: 2 };
-    assert_eq!(order.health, plan);
+    assert_eq!(spec.health, plan);
 }
 
 #[test]
-fn limits_out_of_their_range_are_refused_and_zero_is_the_default() {
+fn validates_limit_ranges() {
     let with = |change: fn(&mut proto::Limits)| {
         let mut limits = proto::Limits::default();
         change(&mut limits);
-        refused(move |m| m.limits = Some(limits))
+        rejection_reason(move |m| m.limits = Some(limits))
     };
-    assert_eq!(with(|l| l.max_header_bytes = 1023), Why::BadLimit);
-    assert_eq!(with(|l| l.max_header_bytes = 65_537), Why::BadLimit);
-    assert_eq!(with(|l| l.idle_timeout_ms = 86_400_001), Why::BadLimit);
-    assert_eq!(with(|l| l.max_connections = 100_001), Why::BadLimit);
-    assert_eq!(refused(|m| m.drain_timeout_ms = Some(3_600_001)), Why::BadLimit);
-    assert_eq!(with(|l| l.close_at_max_lifetime = true), Why::BadLimit);
+    assert_eq!(with(|l| l.max_header_bytes = 1023), PhaseReason::BadLimit);
+    assert_eq!(with(|l| l.max_header_bytes = 65_537), PhaseReason::BadLimit);
+    assert_eq!(with(|l| l.idle_timeout_ms = 86_400_001), PhaseReason::BadLimit);
+    assert_eq!(with(|l| l.max_connections = 100_001), PhaseReason::BadLimit);
+    assert_eq!(rejection_reason(|m| m.drain_timeout_ms = Some(3_600_001)), PhaseReason::BadLimit);
+    assert_eq!(with(|l| l.close_at_max_lifetime = true), PhaseReason::BadLimit);
     let mut good = message();
     good.limits =
         Some(proto::Limits { bytes_per_second: 1, body_timeout_ms: 5, max_lifetime_ms: 7, ..Default::default() });
     let limits = endpoint(good).expect("valid").limits;
-    assert_eq!((limits.bytes_per_second, limits.body_time), (1, Duration::from_millis(5)));
+    assert_eq!((limits.bytes_per_second, limits.body_timeout), (1, Duration::from_millis(5)));
     assert_eq!(limits.max_lifetime, Some(Duration::from_millis(7)));
-    assert_eq!(limits.idle_time, Limits::default().idle_time);
+    assert_eq!(limits.idle_timeout, Limits::default().idle_timeout);
 }

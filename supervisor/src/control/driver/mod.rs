@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use self::inputs::Inputs;
+use self::inputs::EventSources;
 use self::ports::Ports;
-pub use self::report::Reporter;
-use super::lost::Lost;
-use super::order::Key;
+pub use self::report::StatusReporter;
+use super::lost::PresenceChanges;
+use super::order::EndpointKey;
 use super::plane::Services;
-use super::state_machine::{Event, Failure, Goal, Life, Now, Step, Svid};
-use super::why::Why;
+use super::state_machine::{Event, OpenError, DesiredState, EndpointStateMachine, Conditions, Action, SvidStatus};
+use super::why::PhaseReason;
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
 
@@ -31,13 +31,13 @@ pub(super) struct EndpointTask {
     /// The endpoint.
     pub endpoint: Arc<Endpoint>,
     /// What it needs from the rest of the program.
-    pub means: Services,
+    pub services: Services,
     /// What the service wants of the endpoint.
-    pub goal: watch::Receiver<Goal>,
+    pub desired: watch::Receiver<DesiredState>,
     /// Tells novalet and operators how far the endpoint is.
-    pub reporter: Arc<Reporter>,
+    pub reporter: Arc<StatusReporter>,
     /// Where it notes that the guest is lost.
-    pub lost: Arc<Lost>,
+    pub presence: Arc<PresenceChanges>,
 }
 
 /// The sockets of an endpoint.
@@ -49,102 +49,102 @@ struct Sockets {
 
 impl EndpointTask {
     /// Lives until the goal says it shall end, and everything is given back.
-    pub(super) async fn run(self) -> Key {
-        let mut goals = self.goal.clone();
-        let goal = goals.borrow_and_update().clone();
-        let (mut sockets, mut inputs) = (Sockets::default(), Inputs::new(goals, self.means.policy.watch()));
-        let (mut life, steps) = Life::begin(goal, self.means.timing, &self.now());
-        self.act(steps, &mut life, &mut sockets, &mut inputs);
-        while !life.is_over() {
-            let event = inputs.next(life.wakes(), |svids| self.put_in_force(svids)).await;
-            let steps = life.take(event, &self.now());
-            self.act(steps, &mut life, &mut sockets, &mut inputs);
+    pub(super) async fn run(self) -> EndpointKey {
+        let mut desired_rx = self.desired.clone();
+        let desired = desired_rx.borrow_and_update().clone();
+        let (mut sockets, mut inputs) = (Sockets::default(), EventSources::new(desired_rx, self.services.policy.watch()));
+        let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
+        self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
+        while !machine.is_terminated() {
+            let event = inputs.next(machine.next_timeout(), |svids| self.install_svid(svids)).await;
+            let actions = machine.handle(event, &self.now());
+            self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         }
         self.reporter.key().clone()
     }
 
-    fn now(&self) -> Now {
-        Now {
+    fn now(&self) -> Conditions {
+        Conditions {
             time: Instant::now(),
             has_svid: self.endpoint.svid.current().is_some(),
-            is_known: self.means.policy.knows(&self.endpoint.spec()),
-            decides: self.means.policy.decides(),
-            open: self.endpoint.open_connections(),
-            is_quiet: self.endpoint.is_quiet(),
+            is_in_policy: self.services.policy.has_workload(&self.endpoint.spec()),
+            can_authorize: self.services.policy.can_authorize(),
+            open_connections: self.endpoint.open_connections(),
+            is_idle: self.endpoint.is_idle(),
         }
     }
 
     /// Does these steps, and those that follow on their answers.
-    fn act(&self, steps: Vec<Step>, life: &mut Life, sockets: &mut Sockets, inputs: &mut Inputs) {
-        let mut steps = VecDeque::from(steps);
-        while let Some(step) = steps.pop_front() {
-            if let Some(answer) = self.step(step, sockets, inputs) {
-                steps.extend(life.take(answer, &self.now()));
+    fn execute_all(&self, actions: Vec<Action>, machine: &mut EndpointStateMachine, sockets: &mut Sockets, inputs: &mut EventSources) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            if let Some(event) = self.step(action, sockets, inputs) {
+                actions.extend(machine.handle(event, &self.now()));
             }
         }
     }
 
     /// Does one step; returns its answer if it has one at once.
-    fn step(&self, step: Step, sockets: &mut Sockets, inputs: &mut Inputs) -> Option<Event> {
+    fn step(&self, step: Action, sockets: &mut Sockets, inputs: &mut EventSources) -> Option<Event> {
         match step {
-            Step::Stage(stage) => self.endpoint.advance(stage),
-            Step::Report(phase, why, message) => self.reporter.report(phase, why, &message),
-            Step::Open { order, listen } => {
-                return Some(Event::Opened(self.open(&order.workload.ports, listen, sockets)));
+            Action::Stage(stage) => self.endpoint.advance(stage),
+            Action::Report(phase, reason, message) => self.reporter.report(phase, reason, &message),
+            Action::Open { spec, listen } => {
+                return Some(Event::Opened(self.open(&spec.workload.ports, listen, sockets)));
             }
-            Step::CloseGuest => sockets.acceptor = None,
-            Step::AwaitGuest(awaits) => self.endpoint.await_guest(awaits),
-            Step::GuestLost => {
+            Action::CloseGuest => sockets.acceptor = None,
+            Action::AwaitGuest(awaits) => self.endpoint.set_awaits_guest(awaits),
+            Action::GuestLost => {
                 tracing::warn!(endpoint = %self.reporter.key(), "nobody is behind the guest's link any more");
-                self.lost.tell(self.reporter.key().clone(), false);
+                self.presence.record(self.reporter.key().clone(), false);
             }
-            Step::FollowSvid => {
-                let svids = self.means.identity.subscribe(IdentityRequest::of(&self.endpoint.spec()));
+            Action::WatchSvid => {
+                let svids = self.services.identity.subscribe(IdentityRequest::for_endpoint(&self.endpoint.spec()));
                 let svids = inputs.svids.insert(svids);
-                return Some(Event::Svid(self.put_in_force(svids)));
+                return Some(Event::Svid(self.install_svid(svids)));
             }
-            Step::AddRoute => inputs.route = Some(self.add_route()),
-            Step::ReleaseRoute => inputs.route = Some(self.release_route()),
-            Step::AskCredentials => {
-                let (credentials, spec) = (Arc::clone(&self.means.credentials), self.endpoint.spec());
-                let answered = async move { credentials.answered(&spec).await };
-                inputs.question = Some(answered.map(|()| Event::Credentials).boxed());
+            Action::AddRoute => inputs.route = Some(self.add_route()),
+            Action::ReleaseRoute => inputs.route = Some(self.release_route()),
+            Action::FetchCredentials => {
+                let (credentials, spec) = (Arc::clone(&self.services.credentials), self.endpoint.spec());
+                let fetched = async move { credentials.wait_for_fetch(&spec).await };
+                inputs.request = Some(fetched.map(|()| Event::CredentialsFetched).boxed());
             }
-            Step::Check(order) => {
-                let (plane, endpoint) = (Arc::clone(&self.means.plane), Arc::clone(&self.endpoint));
-                inputs.question = Some(check::check(plane, endpoint, order).boxed());
+            Action::Check(spec) => {
+                let (plane, endpoint) = (Arc::clone(&self.services.plane), Arc::clone(&self.endpoint));
+                inputs.request = Some(check::check(plane, endpoint, spec).boxed());
             }
-            Step::Share(is_served) => {
-                let (pair, ip) = (&self.means.pair, self.endpoint.spec().ip);
-                inputs.other = if is_served { pair.serve(ip) } else { pair.follow(ip) };
-                self.endpoint.is_left.send_replace(false);
+            Action::Advertise(is_serving) => {
+                let (pair, ip) = (&self.services.pair, self.endpoint.spec().ip);
+                inputs.other_instance = if is_serving { pair.advertise_serving(ip) } else { pair.watch_peer_serving(ip) };
+                self.endpoint.defers_to_peer.send_replace(false);
             }
-            Step::LeaveCallers => {
-                sockets.ports.leave(self.means.plane.as_ref(), &self.endpoint);
-                self.endpoint.is_left.send_replace(true);
+            Action::HandOver => {
+                sockets.ports.stop_listening(self.services.plane.as_ref(), &self.endpoint);
+                self.endpoint.defers_to_peer.send_replace(true);
             }
-            Step::TakeCallers(order) => {
-                self.endpoint.is_left.send_replace(false);
-                self.take_callers(&order.workload.ports, &mut sockets.ports);
+            Action::ResumeListening(spec) => {
+                self.endpoint.defers_to_peer.send_replace(false);
+                self.resume_listening(&spec.workload.ports, &mut sockets.ports);
             }
-            Step::StopAsking => inputs.question = None,
-            Step::GiveBack => {
+            Action::CancelPending => inputs.request = None,
+            Action::ReleaseResources => {
                 self.endpoint.svid.clear();
                 self.endpoint.pod_ca.clear();
-                sockets.ports.close(self.means.plane.as_ref(), &self.endpoint);
-                inputs.give_back();
+                sockets.ports.close(self.services.plane.as_ref(), &self.endpoint);
+                inputs.release();
             }
-            Step::Drained(why, cut) => self.reporter.report_drained(why, cut),
+            Action::Drained(reason, aborted) => self.reporter.report_drained(reason, aborted),
         }
         None
     }
 
-    fn open(&self, wanted: &[Port], listen: bool, sockets: &mut Sockets) -> Result<(), Failure> {
-        let plane = self.means.plane.as_ref();
+    fn open(&self, wanted: &[Port], listen: bool, sockets: &mut Sockets) -> Result<(), OpenError> {
+        let plane = self.services.plane.as_ref();
         sockets.ports.bind(plane, &self.endpoint, wanted)?;
         if sockets.acceptor.is_none() {
-            let acceptor = plane.accept_guest(&self.endpoint).map_err(|error| Failure {
-                why: Why::GuestSocketFailed,
+            let acceptor = plane.accept_guest(&self.endpoint).map_err(|error| OpenError {
+                reason: PhaseReason::GuestSocketFailed,
                 message: format!(
                     "the guest's socket cannot be opened: {error} (its folder is made by whoever starts the VM; the supervisor's \
                      user must be able to write it)"
@@ -156,36 +156,36 @@ impl EndpointTask {
     }
 
     /// What fails here is tried again after the next check of the app.
-    fn take_callers(&self, wanted: &[Port], ports: &mut Ports) {
-        let plane = self.means.plane.as_ref();
-        let listens = ports.bind(plane, &self.endpoint, wanted).and_then(|()| ports.listen(plane, &self.endpoint));
-        if let Err(Failure { message, .. }) = listens {
+    fn resume_listening(&self, wanted: &[Port], ports: &mut Ports) {
+        let plane = self.services.plane.as_ref();
+        let result = ports.bind(plane, &self.endpoint, wanted).and_then(|()| ports.listen(plane, &self.endpoint));
+        if let Err(OpenError { message, .. }) = result {
             tracing::warn!(endpoint = %self.reporter.key(), message, "new callers are not answered");
         }
     }
 
     /// Puts the source's present SVID in force.
-    fn put_in_force(&self, svids: &mut Subscription) -> Svid {
-        let (svid, said) = match svids.borrow_and_update().clone() {
-            SvidState::Ready { svid, refused } => (Some(svid), Svid::Ready { refused }),
-            SvidState::Asked => (None, Svid::Missing("the identity source has not answered yet".to_owned())),
-            SvidState::Pending(why) => (None, Svid::Missing(why)),
-            SvidState::Revoked(why) => (None, Svid::Revoked(why)),
+    fn install_svid(&self, svids: &mut Subscription) -> SvidStatus {
+        let (svid, status) = match svids.borrow_and_update().clone() {
+            SvidState::Ready { svid, update_error: rejected } => (Some(svid), SvidStatus::Ready { rejected }),
+            SvidState::Requested => (None, SvidStatus::Missing("the identity source has not answered yet".to_owned())),
+            SvidState::Pending(reason) => (None, SvidStatus::Missing(reason)),
+            SvidState::Revoked(reason) => (None, SvidStatus::Revoked(reason)),
         };
-        if let Svid::Ready { refused: Some(problem) } = &said {
+        if let SvidStatus::Ready { rejected: Some(error) } = &status {
             // Whatever else is missing is told with the endpoint's phase.
-            tracing::warn!(endpoint = %self.reporter.key(), problem, "no new SVID");
+            tracing::warn!(endpoint = %self.reporter.key(), error, "no new SVID");
         }
         match svid {
             Some(svid) => self.endpoint.svid.replace(svid),
             None => self.endpoint.svid.clear(),
         }
-        said
+        status
     }
 
     /// All addresses or none: after a failure, nobody would give back the one that was added.
     fn add_route(&self) -> BoxFuture<'static, Event> {
-        let (routes, spec) = (Arc::clone(&self.means.routes), self.endpoint.spec());
+        let (routes, spec) = (Arc::clone(&self.services.routes), self.endpoint.spec());
         let added = spawn_blocking(move || {
             let added = spec.ips().try_for_each(|ip| routes.ensure(ip));
             if added.is_err() {
@@ -194,15 +194,15 @@ impl EndpointTask {
             }
             added
         });
-        let told = added.map(|added| match added {
+        let event = added.map(|added| match added {
             Ok(added) => Event::Routed(added.map_err(|error| error.to_string())),
             Err(_) => Event::Routed(Err(String::from("adding the route failed inside the supervisor"))),
         });
-        told.boxed()
+        event.boxed()
     }
 
     fn release_route(&self) -> BoxFuture<'static, Event> {
-        let (routes, spec) = (Arc::clone(&self.means.routes), self.endpoint.spec());
+        let (routes, spec) = (Arc::clone(&self.services.routes), self.endpoint.spec());
         let released = spawn_blocking(move || {
             for ip in spec.ips() {
                 if let Err(error) = routes.release(ip) {
@@ -210,12 +210,12 @@ impl EndpointTask {
                 }
             }
         });
-        let told = released.map(|released| {
+        let event = released.map(|released| {
             if let Err(error) = released {
                 tracing::warn!(%error, "the route of a drained endpoint stays");
             }
             Event::Released
         });
-        told.boxed()
+        event.boxed()
     }
 }

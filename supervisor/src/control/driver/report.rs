@@ -2,64 +2,64 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::control::board::{Board, Status};
-use crate::control::order::Key;
-use crate::control::why::{Phase, Why};
+use crate::control::board::{StatusQueue, Status};
+use crate::control::order::EndpointKey;
+use crate::control::why::{Phase, PhaseReason};
 use crate::endpoint::{Endpoint, EndpointStatus};
 
 /// Tells the status of one endpoint.
-pub struct Reporter {
+pub struct StatusReporter {
     endpoint: Arc<Endpoint>,
-    key: Key,
-    board: Arc<Board>,
+    key: EndpointKey,
+    statuses: Arc<StatusQueue>,
     last: Mutex<Option<Status>>,
 }
 
-impl Reporter {
+impl StatusReporter {
     /// A reporter for `endpoint`.
     #[must_use]
-    pub fn new(endpoint: Arc<Endpoint>, board: Arc<Board>) -> Self {
+    pub fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
         let spec = endpoint.spec();
-        let key = Key { pod: spec.pod_uid.clone(), generation: spec.generation };
-        Self { endpoint, key, board, last: Mutex::new(None) }
+        let key = EndpointKey { pod: spec.pod_uid.clone(), generation: spec.generation };
+        Self { endpoint, key, statuses, last: Mutex::new(None) }
     }
 
     /// The endpoint whose status it tells.
     #[must_use]
-    pub fn key(&self) -> &Key {
+    pub fn key(&self) -> &EndpointKey {
         &self.key
     }
 
     /// Tells phase and reason, unless they were the last that was told.
-    pub fn report(&self, phase: Phase, why: Why, message: &str) {
+    pub fn report(&self, phase: Phase, reason: PhaseReason, message: &str) {
         let open = self.endpoint.open_connections();
-        self.tell(phase, why, message, open);
+        self.publish(phase, reason, message, open);
     }
 
     /// Tells the end, and how many connections were cut for it.
-    pub fn report_drained(&self, why: Why, cut: usize) {
-        self.tell(Phase::Drained, why, "", cut);
+    pub fn report_drained(&self, reason: PhaseReason, aborted: usize) {
+        self.publish(Phase::Drained, reason, "", aborted);
     }
 
     /// Tells the last status once more.
-    pub fn repeat(&self) {
+    pub fn resend(&self) {
         if let Some(status) = self.last().clone() {
-            self.board.push(status);
+            self.statuses.push(status);
         }
     }
 
     /// Tells the end once more if it was told.
-    pub fn repeat_end(&self) {
+    pub fn resend_if_drained(&self) {
         if self.last().as_ref().is_some_and(|last| last.phase == Phase::Drained) {
-            self.repeat();
+            self.resend();
         }
     }
 
-    fn tell(&self, phase: Phase, why: Why, message: &str, open: usize) {
+    fn publish(&self, phase: Phase, reason: PhaseReason, message: &str, open: usize) {
         let mut last = self.last();
-        let is_known =
-            last.as_ref().is_some_and(|last| last.phase == phase && last.why == why && last.message == message);
-        if is_known {
+        let is_unchanged =
+            last.as_ref().is_some_and(|last| last.phase == phase && last.reason == reason && last.message == message);
+        if is_unchanged {
             return;
         }
         let open_connections = u32::try_from(open).unwrap_or(u32::MAX);
@@ -67,23 +67,23 @@ impl Reporter {
             pod: self.key.pod.to_string(),
             generation: self.key.generation,
             phase,
-            why,
+            reason,
             message: message.to_owned(),
             open_connections,
         };
         *last = Some(status.clone());
         drop(last);
         tracing::info!(
-            endpoint = %self.key, phase = phase.as_str(), reason = why.as_str(), message, open_connections, "endpoint"
+            endpoint = %self.key, phase = phase.as_str(), reason = reason.as_str(), message, open_connections, "endpoint"
         );
-        let shown = EndpointStatus {
+        let admin_status = EndpointStatus {
             phase: phase.as_str(),
-            reason: why.as_str(),
+            reason: reason.as_str(),
             message: message.to_owned(),
-            is_trouble: why.is_trouble(),
+            needs_attention: reason.needs_attention(),
         };
-        self.endpoint.status.store(Some(Arc::new(shown)));
-        self.board.push(status);
+        self.endpoint.status.store(Some(Arc::new(admin_status)));
+        self.statuses.push(status);
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Status>> {

@@ -6,44 +6,44 @@ use std::time::Duration;
 use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use tokio::time::Instant;
 
-use super::events::{Failure, Now, Sick, Step, Svid};
+use super::events::{OpenError, Conditions, CheckFailure, Action, SvidStatus};
 use crate::control::plane::Timing;
-use crate::control::why::{Phase, Why};
-use crate::endpoint::{EndpointSpec, Stage};
+use crate::control::why::{Phase, PhaseReason};
+use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 
 /// As long as an app has not been asked, it counts as one that cannot be reached.
-const NOT_ASKED: Sick = Sick { port: 0, reason: Reason::GuestUnreachable, others_answer: false, remedy: "" };
+const NOT_CHECKED: CheckFailure = CheckFailure { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
 
 /// Follows an app from check to check.
 #[derive(Debug)]
-pub(super) struct Following {
+pub(super) struct AppMonitor {
     /// What the newest check is about.
-    order: Arc<EndpointSpec>,
-    app: App,
-    door: Door,
+    spec: Arc<EndpointSpec>,
+    health: HealthTracker,
+    listeners: ListenerState,
     /// What was told last.
     phase: Phase,
     /// The guest was seen at least once: one that never came may still come.
-    was_there: bool,
-    turn: Turn,
+    guest_seen: bool,
+    pending: PendingOperation,
     /// Order or policy have changed since the newest check began.
     is_outdated: bool,
 }
 
 /// Whether callers are let in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Door {
+enum ListenerState {
     /// The app was never well.
-    NotYet,
+    NotStarted,
     Open,
     /// They were, and are left to the other instance until the app is well again.
-    Left,
+    HandedOver,
 }
 
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum PendingOperation {
     /// The answer of the app.
     Check,
     /// The ports, which follow the order.
@@ -51,227 +51,227 @@ enum Turn {
     /// The listeners of an endpoint that may serve.
     Listeners,
     /// The next check.
-    Pause(Instant),
+    Sleep(Instant),
 }
 
-impl Following {
+impl AppMonitor {
     /// Begins with a check.
-    pub(super) fn begin(order: &Arc<EndpointSpec>, timing: &Timing) -> (Self, Step) {
-        let mut following = Self {
-            order: Arc::clone(order),
-            app: App::new(timing.first_retry),
-            door: Door::NotYet,
+    pub(super) fn new(spec: &Arc<EndpointSpec>, timing: &Timing) -> (Self, Action) {
+        let mut monitor = Self {
+            spec: Arc::clone(spec),
+            health: HealthTracker::new(timing.min_retry_delay),
+            listeners: ListenerState::NotStarted,
             phase: Phase::SvidReady,
-            was_there: false,
-            turn: Turn::Check,
+            guest_seen: false,
+            pending: PendingOperation::Check,
             is_outdated: false,
         };
-        let check = following.check(order);
-        (following, check)
+        let check = monitor.check(spec);
+        (monitor, check)
     }
 
     /// Checks the app as `order` says.
-    pub(super) fn check(&mut self, order: &Arc<EndpointSpec>) -> Step {
-        self.order = Arc::clone(order);
-        (self.turn, self.is_outdated) = (Turn::Check, false);
-        Step::Check(Arc::clone(order))
+    pub(super) fn check(&mut self, spec: &Arc<EndpointSpec>) -> Action {
+        self.spec = Arc::clone(spec);
+        (self.pending, self.is_outdated) = (PendingOperation::Check, false);
+        Action::Check(Arc::clone(spec))
     }
 
     /// Order or policy have changed: checks now, or when what is under way has ended.
-    pub(super) fn look_again(&mut self, order: &Arc<EndpointSpec>) -> Option<Step> {
-        if matches!(self.turn, Turn::Pause(_)) {
-            return Some(self.check(order));
+    pub(super) fn recheck(&mut self, spec: &Arc<EndpointSpec>) -> Option<Action> {
+        if matches!(self.pending, PendingOperation::Sleep(_)) {
+            return Some(self.check(spec));
         }
         self.is_outdated = true;
         None
     }
 
     /// Whether callers are served.
-    pub(super) fn is_well(&self) -> bool {
+    pub(super) fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 
     /// Leaves callers to the other instance, or lets them in again although the app is unwell.
-    pub(super) fn leave_callers(&mut self, leaves: bool) {
-        if self.door != Door::NotYet {
-            self.door = if leaves { Door::Left } else { Door::Open };
+    pub(super) fn set_handed_over(&mut self, handed_over: bool) {
+        if self.listeners != ListenerState::NotStarted {
+            self.listeners = if handed_over { ListenerState::HandedOver } else { ListenerState::Open };
         }
     }
 
-    pub(super) fn wakes(&self) -> Option<Instant> {
-        match self.turn {
-            Turn::Pause(until) => Some(until),
-            Turn::Check | Turn::Ports | Turn::Listeners => None,
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        match self.pending {
+            PendingOperation::Sleep(until) => Some(until),
+            PendingOperation::Check | PendingOperation::Ports | PendingOperation::Listeners => None,
         }
     }
 
     /// Notes the answer to a check. A guest may have gone without a word, as while the supervisor was restarted.
-    pub(super) fn checked(&mut self, result: Result<(), Sick>, is_gone: bool) -> Vec<Step> {
-        if self.turn != Turn::Check {
+    pub(super) fn on_checked(&mut self, result: Result<(), CheckFailure>, is_gone: bool) -> Vec<Action> {
+        if self.pending != PendingOperation::Check {
             return Vec::new();
         }
-        let is_lost = is_gone && self.was_there;
-        self.was_there |= !is_gone;
-        self.app.note(result, &self.order.health, self.order.state == nova_model::State::Ready);
-        self.turn = Turn::Ports;
-        let open = Step::Open { order: Arc::clone(&self.order), listen: self.door == Door::Open };
-        is_lost.then_some(Step::GuestLost).into_iter().chain([open]).collect()
+        let is_lost = is_gone && self.guest_seen;
+        self.guest_seen |= !is_gone;
+        self.health.record(result, &self.spec.health, self.spec.state == nova_model::State::Ready);
+        self.pending = PendingOperation::Ports;
+        let open = Action::Open { spec: Arc::clone(&self.spec), listen: self.listeners == ListenerState::Open };
+        is_lost.then_some(Action::GuestLost).into_iter().chain([open]).collect()
     }
 
     /// The ports are as they should be, or not: says how far the endpoint is, and what comes next.
-    pub(super) fn opened(
+    pub(super) fn on_opened(
         &mut self,
-        opened: Result<(), Failure>,
-        newest: &Arc<EndpointSpec>,
-        svid: &Svid,
-        now: &Now,
-    ) -> Vec<Step> {
-        let mut steps = Vec::new();
-        let (phase, why, message) = match opened {
-            Err(Failure { why, message }) => (self.phase_of_failure(), why, message),
-            Ok(()) if self.turn == Turn::Listeners => {
-                self.door = Door::Open;
-                steps.push(Step::Report(Phase::Listening, Why::Fine, String::new()));
-                steps.push(Step::Stage(Stage::Serving));
-                (Phase::Serving, Why::Fine, String::new())
+        result: Result<(), OpenError>,
+        latest_spec: &Arc<EndpointSpec>,
+        svid: &SvidStatus,
+        now: &Conditions,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let (phase, reason, message) = match result {
+            Err(OpenError { reason, message }) => (self.failure_phase(), reason, message),
+            Ok(()) if self.pending == PendingOperation::Listeners => {
+                self.listeners = ListenerState::Open;
+                actions.push(Action::Report(Phase::Listening, PhaseReason::Normal, String::new()));
+                actions.push(Action::Stage(EndpointStage::Serving));
+                (Phase::Serving, PhaseReason::Normal, String::new())
             }
-            Ok(()) => match self.judge(svid, now) {
-                Some(told) => told,
+            Ok(()) => match self.evaluate(svid, now) {
+                Some(status) => status,
                 None => {
-                    self.turn = Turn::Listeners;
-                    let healthy = Step::Report(Phase::Healthy, Why::Fine, String::new());
-                    return vec![healthy, Step::Open { order: Arc::clone(&self.order), listen: true }];
+                    self.pending = PendingOperation::Listeners;
+                    let healthy = Action::Report(Phase::Healthy, PhaseReason::Normal, String::new());
+                    return vec![healthy, Action::Open { spec: Arc::clone(&self.spec), listen: true }];
                 }
             },
         };
         self.phase = phase;
-        steps.push(Step::Report(phase, why, message));
+        actions.push(Action::Report(phase, reason, message));
         if self.is_outdated {
-            steps.push(self.check(newest));
+            actions.push(self.check(latest_spec));
         } else {
-            self.turn = Turn::Pause(now.time + self.app.delay);
+            self.pending = PendingOperation::Sleep(now.time + self.health.delay);
         }
-        steps
+        actions
     }
 
-    fn phase_of_failure(&self) -> Phase {
-        if self.door == Door::NotYet { Phase::Waiting } else { Phase::Unhealthy }
+    fn failure_phase(&self) -> Phase {
+        if self.listeners == ListenerState::NotStarted { Phase::Waiting } else { Phase::Unhealthy }
     }
 
     /// How far the endpoint is while its app is well, and every call would be refused.
-    fn phase_in_vain(&self) -> Phase {
-        if self.door == Door::NotYet { Phase::SvidReady } else { Phase::Unhealthy }
+    fn blocked_phase(&self) -> Phase {
+        if self.listeners == ListenerState::NotStarted { Phase::SvidReady } else { Phase::Unhealthy }
     }
 
     /// How far the endpoint is; `None`: it may serve from now on.
-    fn judge(&self, svid: &Svid, now: &Now) -> Option<(Phase, Why, String)> {
-        let problem = svid.problem();
+    fn evaluate(&self, svid: &SvidStatus, now: &Conditions) -> Option<(Phase, PhaseReason, String)> {
+        let svid_error = svid.error();
         // Without ports too: the workload calls others with it.
         if !now.has_svid {
-            let over = problem.unwrap_or("the SVID is over and no new one came");
-            return Some((self.phase_of_failure(), Why::SvidExpired, over.to_owned()));
+            let message = svid_error.unwrap_or("the SVID is over and no new one came");
+            return Some((self.failure_phase(), PhaseReason::SvidExpired, message.to_owned()));
         }
-        let order = &self.order;
-        let (phase, why, message) = match self.app.state {
-            State::New(sick) => {
-                let silent = format!("the app does not answer yet on {}", asked(order, sick));
-                return Some((Phase::SvidReady, Why::App(sick.reason), silent));
+        let spec = &self.spec;
+        let (phase, reason, message) = match self.health.state {
+            HealthState::Starting(failure) => {
+                let message = format!("the app does not answer yet on {}", describe_check(spec, failure));
+                return Some((Phase::SvidReady, PhaseReason::App(failure.reason), message));
             }
-            State::Bad(sick) => {
-                let silent = format!("the app does not answer on {}", asked(order, sick));
-                return Some((Phase::Unhealthy, Why::App(sick.reason), silent));
+            HealthState::Unhealthy(failure) => {
+                let message = format!("the app does not answer on {}", describe_check(spec, failure));
+                return Some((Phase::Unhealthy, PhaseReason::App(failure.reason), message));
             }
-            State::Good if self.door == Door::Open && now.decides => {
-                (Phase::Serving, problem.map_or(Why::Fine, |_| Why::SvidNotRenewed), problem.unwrap_or_default())
+            HealthState::Healthy if self.listeners == ListenerState::Open && now.can_authorize => {
+                (Phase::Serving, svid_error.map_or(PhaseReason::Normal, |_| PhaseReason::SvidNotRenewed), svid_error.unwrap_or_default())
             }
-            State::Good if !now.is_known => {
-                (self.phase_in_vain(), Why::WaitingForPolicy, "no active bundle knows this workload")
+            HealthState::Healthy if !now.is_in_policy => {
+                (self.blocked_phase(), PhaseReason::WaitingForPolicy, "no active bundle knows this workload")
             }
-            State::Good if !now.decides => {
-                let refused =
+            HealthState::Healthy if !now.can_authorize => {
+                let message =
                     "every call is refused, since the audit log cannot be written: `nova-supervisor ready` says why";
-                (self.phase_in_vain(), Why::AuditUnavailable, refused)
+                (self.blocked_phase(), PhaseReason::AuditUnavailable, message)
             }
-            State::Good if order.state == nova_model::State::Pending => {
-                (Phase::Healthy, Why::WaitingForOrder, "waiting for READY")
+            HealthState::Healthy if spec.state == nova_model::State::Pending => {
+                (Phase::Healthy, PhaseReason::WaitingForReady, "waiting for READY")
             }
-            State::Good => return None,
+            HealthState::Healthy => return None,
         };
-        Some((phase, why, message.to_owned()))
+        Some((phase, reason, message.to_owned()))
     }
 }
 
 /// Where the app was asked behind a port, what for if that is more than a connection, and what to do if that is known.
-fn asked(order: &EndpointSpec, sick: Sick) -> String {
-    let Sick { port: number, remedy, .. } = sick;
-    let Some(port) = order.workload.ports.iter().find(|own| own.port == number) else {
+fn describe_check(spec: &EndpointSpec, failure: CheckFailure) -> String {
+    let CheckFailure { port: number, remedy, .. } = failure;
+    let Some(port) = spec.workload.ports.iter().find(|port| port.port == number) else {
         return format!("port {number}");
     };
-    let place = match &port.target {
+    let target = match &port.target {
         PortTarget::Tcp(target) => format!("port {target} of its guest (for port {number})"),
         PortTarget::Socket(file) => format!("its socket {file} (for port {number})"),
     };
     if !remedy.is_empty() {
-        return format!("{place}: {remedy}");
+        return format!("{target}: {remedy}");
     }
     match &port.health {
-        HealthCheck::Http(path) => format!("{place} as its health check wants: GET {path} must give 2xx"),
-        HealthCheck::Grpc => format!("{place} as its health check wants: grpc.health.v1.Health must say SERVING"),
-        HealthCheck::Connect => place,
+        HealthCheck::Http(path) => format!("{target} as its health check wants: GET {path} must give 2xx"),
+        HealthCheck::Grpc => format!("{target} as its health check wants: grpc.health.v1.Health must say SERVING"),
+        HealthCheck::Connect => target,
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum HealthState {
     /// It never answered yet.
-    New(Sick),
-    Good,
+    Starting(CheckFailure),
+    Healthy,
     /// It answered once, and failed as often as the plan allows.
-    Bad(Sick),
+    Unhealthy(CheckFailure),
 }
 
 /// What the checks say of an app.
 #[derive(Debug)]
-struct App {
-    state: State,
+struct HealthTracker {
+    state: HealthState,
     failures: u32,
     /// Until the next check.
     delay: Duration,
 }
 
-impl App {
-    fn new(first: Duration) -> Self {
-        Self { state: State::New(NOT_ASKED), failures: 0, delay: first }
+impl HealthTracker {
+    fn new(initial_delay: Duration) -> Self {
+        Self { state: HealthState::Starting(NOT_CHECKED), failures: 0, delay: initial_delay }
     }
 
     /// `is_ready`: whoever orders the endpoint wants it to serve. With a node agent, the app was well before then.
-    fn note(&mut self, result: Result<(), Sick>, plan: &HealthPlan, is_ready: bool) {
+    fn record(&mut self, result: Result<(), CheckFailure>, plan: &HealthPlan, is_ready: bool) {
         match result {
             Ok(()) => {
-                self.state = State::Good;
+                self.state = HealthState::Healthy;
                 self.failures = 0;
                 self.delay = plan.interval;
             }
             // It has more to do than it can, which is no illness; nor does it show that the app is well.
-            Err(sick) if sick.reason == Reason::LimitConnections => {
-                if let State::New(_) = self.state {
-                    self.state = State::New(sick);
+            Err(failure) if failure.reason == Reason::LimitConnections => {
+                if let HealthState::Starting(_) = self.state {
+                    self.state = HealthState::Starting(failure);
                 }
             }
-            Err(sick) => {
+            Err(failure) => {
                 self.failures = self.failures.saturating_add(1);
                 match self.state {
                     // As after a restart of the supervisor: what was served goes on. The next check says that the app is sick.
-                    State::New(_) if is_ready && sick.others_answer && self.failures >= plan.unhealthy_after => {
-                        self.state = State::Good;
+                    HealthState::Starting(_) if is_ready && failure.others_healthy && self.failures >= plan.unhealthy_after => {
+                        self.state = HealthState::Healthy;
                     }
-                    State::New(_) => {
-                        self.state = State::New(sick);
+                    HealthState::Starting(_) => {
+                        self.state = HealthState::Starting(failure);
                         // A starting app is asked often at first.
                         self.delay = (self.delay * 5 / 4).min(plan.interval);
                     }
-                    State::Good if self.failures < plan.unhealthy_after => {}
-                    State::Good | State::Bad(_) => self.state = State::Bad(sick),
+                    HealthState::Healthy if self.failures < plan.unhealthy_after => {}
+                    HealthState::Healthy | HealthState::Unhealthy(_) => self.state = HealthState::Unhealthy(failure),
                 }
             }
         }
@@ -282,59 +282,59 @@ impl App {
 mod tests {
     use super::*;
 
-    const SICK: Sick = Sick { port: 8080, reason: Reason::GuestRefused, others_answer: false, remedy: "" };
+    const FAILURE: CheckFailure = CheckFailure { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
 
     #[test]
-    fn an_app_is_unhealthy_after_so_many_failures_in_a_row_and_healthy_after_one_answer() {
+    fn counts_consecutive_failures() {
         let plan = HealthPlan { unhealthy_after: 3, ..HealthPlan::default() };
-        let mut app = App::new(Duration::from_millis(250));
-        app.note(Err(SICK), &plan, true);
-        assert_eq!(app.state, State::New(SICK), "it never answered");
-        app.note(Ok(()), &plan, true);
+        let mut health = HealthTracker::new(Duration::from_millis(250));
+        health.record(Err(FAILURE), &plan, true);
+        assert_eq!(health.state, HealthState::Starting(FAILURE), "it never answered");
+        health.record(Ok(()), &plan, true);
         for failed in 1..=3 {
-            app.note(Err(SICK), &plan, true);
-            assert_eq!(app.state == State::Bad(SICK), failed == 3, "{failed}");
+            health.record(Err(FAILURE), &plan, true);
+            assert_eq!(health.state == HealthState::Unhealthy(FAILURE), failed == 3, "{failed}");
         }
-        app.note(Ok(()), &plan, true);
-        app.note(Err(SICK), &plan, true);
-        assert_eq!(app.state, State::Good, "a row begins anew");
+        health.record(Ok(()), &plan, true);
+        health.record(Err(FAILURE), &plan, true);
+        assert_eq!(health.state, HealthState::Healthy, "a row begins anew");
     }
 
     #[test]
-    fn an_app_that_shall_serve_and_answers_on_some_ports_is_called_there_and_then_sick() {
-        let (plan, partly) = (HealthPlan::default(), Sick { others_answer: true, ..SICK });
+    fn serves_partially_healthy_ready_app() {
+        let (plan, partial) = (HealthPlan::default(), CheckFailure { others_healthy: true, ..FAILURE });
         for is_ready in [false, true] {
-            let mut app = App::new(Duration::from_millis(250));
+            let mut health = HealthTracker::new(Duration::from_millis(250));
             for _ in 1..plan.unhealthy_after {
-                app.note(Err(partly), &plan, is_ready);
-                assert_eq!(app.state, State::New(partly), "it may be starting");
+                health.record(Err(partial), &plan, is_ready);
+                assert_eq!(health.state, HealthState::Starting(partial), "it may be starting");
             }
-            app.note(Err(partly), &plan, is_ready);
-            assert_eq!(app.state == State::Good, is_ready);
-            app.note(Err(partly), &plan, is_ready);
-            assert_eq!(app.state == State::Bad(partly), is_ready);
+            health.record(Err(partial), &plan, is_ready);
+            assert_eq!(health.state == HealthState::Healthy, is_ready);
+            health.record(Err(partial), &plan, is_ready);
+            assert_eq!(health.state == HealthState::Unhealthy(partial), is_ready);
         }
     }
 
     #[test]
-    fn an_app_with_a_full_queue_is_as_well_as_it_was() {
-        let (plan, busy) = (HealthPlan::default(), Sick { reason: Reason::LimitConnections, ..SICK });
-        let mut app = App::new(Duration::from_millis(250));
-        app.note(Err(busy), &plan, true);
-        assert_eq!(app.state, State::New(busy), "it has not shown that it is well");
-        app.note(Ok(()), &plan, true);
-        (0..100).for_each(|_| app.note(Err(busy), &plan, true));
-        assert_eq!(app.state, State::Good);
+    fn overload_does_not_change_health() {
+        let (plan, busy) = (HealthPlan::default(), CheckFailure { reason: Reason::LimitConnections, ..FAILURE });
+        let mut health = HealthTracker::new(Duration::from_millis(250));
+        health.record(Err(busy), &plan, true);
+        assert_eq!(health.state, HealthState::Starting(busy), "it has not shown that it is well");
+        health.record(Ok(()), &plan, true);
+        (0..100).for_each(|_| health.record(Err(busy), &plan, true));
+        assert_eq!(health.state, HealthState::Healthy);
     }
 
     #[test]
-    fn a_starting_app_is_asked_often_at_first_and_never_more_rarely_than_planned() {
+    fn backs_off_to_check_interval() {
         let plan = HealthPlan::default();
-        let mut app = App::new(Duration::from_millis(250));
+        let mut health = HealthTracker::new(Duration::from_millis(250));
         for _ in 0..100 {
-            app.note(Err(SICK), &plan, true);
-            assert!(app.delay <= plan.interval);
+            health.record(Err(FAILURE), &plan, true);
+            assert!(health.delay <= plan.interval);
         }
-        assert_eq!(app.delay, plan.interval);
+        assert_eq!(health.delay, plan.interval);
     }
 }

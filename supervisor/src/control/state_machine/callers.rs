@@ -2,69 +2,69 @@
 
 use std::sync::Arc;
 
-use super::events::Step;
-use super::{At, Life};
+use super::events::Action;
+use super::{LifecycleState, EndpointStateMachine};
 
 /// What this instance says when it is not the one that takes them.
-const ELSEWHERE: &str = "; new callers come to the other instance";
+const HANDOVER_SUFFIX: &str = "; new callers come to the other instance";
 
 /// Who takes new callers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Callers {
+pub(super) enum FailoverState {
     /// Nobody has been let in yet.
-    Nobody,
+    Inactive,
     /// This instance, which serves them; the other one is told.
-    Here,
+    Serving,
     /// This instance, which refuses them: as far as it knows, the other one cannot serve them either.
-    InVain,
+    Degraded,
     /// The other instance.
-    There,
+    HandedOver,
 }
 
-impl Life {
+impl EndpointStateMachine {
     /// What there is to do, with a word to the other instance when callers begin or cease to be served here.
-    pub(super) fn finish(&mut self) -> Vec<Step> {
-        self.tell_other();
-        let mut steps = std::mem::take(&mut self.steps);
-        for step in &mut steps {
-            let Step::Report(phase, why, message) = step else { continue };
-            self.told = Some((*phase, *why, message.clone()));
-            if self.callers == Callers::There && !message.is_empty() {
-                message.push_str(ELSEWHERE);
+    pub(super) fn take_actions(&mut self) -> Vec<Action> {
+        self.notify_other_instance();
+        let mut actions = std::mem::take(&mut self.actions);
+        for action in &mut actions {
+            let Action::Report(phase, reason, message) = action else { continue };
+            self.last_report = Some((*phase, *reason, message.clone()));
+            if self.failover == FailoverState::HandedOver && !message.is_empty() {
+                message.push_str(HANDOVER_SUFFIX);
             }
         }
-        steps
+        actions
     }
 
-    fn tell_other(&mut self) {
-        let is_served = matches!(&self.at, At::Following(app) if app.is_well());
-        self.callers = match (is_served, self.callers) {
-            (true, Callers::Nobody | Callers::InVain | Callers::There) => Callers::Here,
-            (false, Callers::Here) => Callers::InVain,
+    fn notify_other_instance(&mut self) {
+        let is_serving = matches!(&self.state, LifecycleState::Running(app) if app.is_serving());
+        self.failover = match (is_serving, self.failover) {
+            (true, FailoverState::Inactive | FailoverState::Degraded | FailoverState::HandedOver) => FailoverState::Serving,
+            (false, FailoverState::Serving) => FailoverState::Degraded,
             _ => return,
         };
         // First, because what is answered at once comes last.
-        self.steps.insert(0, Step::Share(is_served));
+        self.actions.insert(0, Action::Advertise(is_serving));
     }
 
     /// The other instance serves the callers, or does not any more.
-    pub(super) fn other_serves(&mut self, serves: bool) {
-        if self.goal.end.is_some() {
+    pub(super) fn on_other_instance(&mut self, serves: bool) {
+        if self.desired.stop.is_some() {
             return;
         }
-        let step = match (self.callers, serves) {
-            (Callers::InVain, true) => Step::LeaveCallers,
-            (Callers::There, false) => Step::TakeCallers(Arc::clone(&self.goal.order)),
+        let action = match (self.failover, serves) {
+            (FailoverState::Degraded, true) => Action::HandOver,
+            (FailoverState::HandedOver, false) => Action::ResumeListening(Arc::clone(&self.desired.spec)),
             _ => return,
         };
-        self.callers = if serves { Callers::There } else { Callers::InVain };
-        if let At::Following(app) = &mut self.at {
-            app.leave_callers(serves);
+        self.failover = if serves { FailoverState::HandedOver } else { FailoverState::Degraded };
+        if let LifecycleState::Running(app) = &mut self.state {
+            app.set_handed_over(serves);
         }
-        self.steps.push(step);
+        self.actions.push(action);
         // Again, with or without the word about the other instance.
-        if let Some((phase, why, message)) = self.told.clone() {
-            self.report(phase, why, message);
+        if let Some((phase, reason, message)) = self.last_report.clone() {
+            self.report(phase, reason, message);
         }
     }
 }

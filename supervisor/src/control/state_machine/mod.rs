@@ -33,51 +33,51 @@ use std::time::Duration;
 use nova_model::Backend;
 use tokio::time::Instant;
 
-use self::app::Following;
-use self::callers::Callers;
-pub use self::events::{End, Event, Failure, Goal, Now, Sick, Step, Svid};
-use self::route::Route;
+use self::app::AppMonitor;
+use self::callers::FailoverState;
+pub use self::events::{StopMode, Event, OpenError, DesiredState, Conditions, CheckFailure, Action, SvidStatus};
+use self::route::RouteState;
 use super::plane::Timing;
-use super::why::{Phase, Why};
-use crate::endpoint::Stage;
+use super::why::{Phase, PhaseReason};
+use crate::endpoint::EndpointStage;
 
 /// First and longest pause between looks at the number of open connections, doubled each time: nothing tells when it changes, and
 /// thousands of endpoints may drain together for minutes.
-const LOOK: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(160));
+const DRAIN_POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(160));
 
 /// Shortest time that a lost guest stays suspended: one that comes and goes all the time pays for it with this pause.
-const LOST_TIME: Duration = Duration::from_secs(1);
+const MIN_SUSPEND_TIME: Duration = Duration::from_secs(1);
 
 /// How far the endpoint is.
 #[derive(Debug)]
-enum At {
+enum LifecycleState {
     New,
     Opening(Retry),
     /// Until it is late.
-    Svid(Option<Instant>),
-    Route(Retry),
-    Credentials,
-    Following(Following),
+    AwaitingSvid(Option<Instant>),
+    AddingRoute(Retry),
+    FetchingCredentials,
+    Running(AppMonitor),
     /// Until it may be back.
-    Lost(Option<Instant>),
+    Suspended(Option<Instant>),
     Gone,
     Draining {
-        why: Why,
-        until: Instant,
-        look: Instant,
-        pause: Duration,
+        reason: PhaseReason,
+        deadline: Instant,
+        next_poll: Instant,
+        poll_interval: Duration,
     },
     Closing {
-        why: Why,
-        cut: usize,
-        until: Instant,
-        look: Instant,
+        reason: PhaseReason,
+        aborted: usize,
+        deadline: Instant,
+        next_poll: Instant,
     },
     Releasing {
-        why: Why,
-        cut: usize,
+        reason: PhaseReason,
+        aborted: usize,
     },
-    Over,
+    Terminated,
 }
 
 /// Something that is tried again, after a longer pause each time.
@@ -85,148 +85,148 @@ enum At {
 struct Retry {
     delay: Duration,
     /// `None` while it is being tried.
-    at: Option<Instant>,
+    next_attempt: Option<Instant>,
 }
 
 impl Retry {
-    fn begin(timing: &Timing) -> Self {
-        Self { delay: timing.first_retry, at: None }
+    fn new(timing: &Timing) -> Self {
+        Self { delay: timing.min_retry_delay, next_attempt: None }
     }
 
-    fn pause(&mut self, timing: &Timing, now: &Now) {
-        self.at = Some(now.time + self.delay);
-        self.delay = (self.delay * 2).min(timing.last_retry);
+    fn schedule(&mut self, timing: &Timing, now: &Conditions) {
+        self.next_attempt = Some(now.time + self.delay);
+        self.delay = (self.delay * 2).min(timing.max_retry_delay);
     }
 }
 
 /// The life of one endpoint.
 #[derive(Debug)]
-pub struct Life {
+pub struct EndpointStateMachine {
     timing: Timing,
-    goal: Goal,
+    desired: DesiredState,
     /// The guest that the acceptor is for.
     backend: Backend,
-    svid: Svid,
-    route: Route,
-    callers: Callers,
-    at: At,
+    svid: SvidStatus,
+    route: RouteState,
+    failover: FailoverState,
+    state: LifecycleState,
     /// The last report.
-    told: Option<(Phase, Why, String)>,
-    steps: Vec<Step>,
+    last_report: Option<(Phase, PhaseReason, String)>,
+    actions: Vec<Action>,
 }
 
-impl Life {
+impl EndpointStateMachine {
     /// Begins a life, and says what to do first.
     #[must_use]
-    pub fn begin(goal: Goal, timing: Timing, now: &Now) -> (Self, Vec<Step>) {
-        let (backend, svid) = (goal.order.guest.backend.clone(), Svid::Missing(String::new()));
-        let mut life = Self {
+    pub fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
+        let (backend, svid) = (desired.spec.guest.backend.clone(), SvidStatus::Missing(String::new()));
+        let mut machine = Self {
             timing,
-            goal: goal.clone(),
+            desired: desired.clone(),
             backend,
             svid,
-            route: Route::None,
-            callers: Callers::Nobody,
-            at: At::New,
-            told: None,
-            steps: Vec::new(),
+            route: RouteState::None,
+            failover: FailoverState::Inactive,
+            state: LifecycleState::New,
+            last_report: None,
+            actions: Vec::new(),
         };
-        let steps = life.take(Event::Goal(goal), now);
-        (life, steps)
+        let actions = machine.handle(Event::Desired(desired), now);
+        (machine, actions)
     }
 
     /// Takes an event, and says what to do, in this order.
     #[must_use]
-    pub fn take(&mut self, event: Event, now: &Now) -> Vec<Step> {
+    pub fn handle(&mut self, event: Event, now: &Conditions) -> Vec<Action> {
         match event {
-            Event::Goal(goal) => self.want(goal, now),
-            Event::Svid(svid) => self.take_svid(svid, now),
-            Event::Policy => self.look_at_app(),
-            Event::Opened(opened) => self.opened(opened, now),
-            Event::Routed(routed) => self.routed(routed, now),
-            Event::Credentials => self.may_call_out(),
+            Event::Desired(desired) => self.on_desired_state(desired, now),
+            Event::Svid(svid) => self.on_svid(svid, now),
+            Event::Policy => self.reconcile_app(),
+            Event::Opened(result) => self.open_result(result, now),
+            Event::Routed(result) => self.route_result(result, now),
+            Event::CredentialsFetched => self.enable_egress(),
             Event::Checked { result, is_gone } => {
-                if let At::Following(app) = &mut self.at {
-                    self.steps.extend(app.checked(result, is_gone));
+                if let LifecycleState::Running(app) = &mut self.state {
+                    self.actions.extend(app.on_checked(result, is_gone));
                 }
             }
-            Event::Released => self.released(),
-            Event::Other(serves) => self.other_serves(serves),
-            Event::Time => self.time_passed(now),
+            Event::Released => self.on_released(),
+            Event::OtherInstance(serves) => self.on_other_instance(serves),
+            Event::Timeout => self.on_timeout(now),
         }
-        self.finish()
+        self.take_actions()
     }
 
     /// When [`Event::Time`] is due, if nothing else happens before.
     #[must_use]
-    pub fn wakes(&self) -> Option<Instant> {
-        match &self.at {
-            At::Opening(retry) | At::Route(retry) => retry.at,
-            At::Svid(until) | At::Lost(until) => *until,
-            At::Following(app) => app.wakes(),
-            At::Draining { look, .. } | At::Closing { look, .. } => Some(*look),
-            At::New | At::Credentials | At::Gone | At::Releasing { .. } | At::Over => None,
+    pub fn next_timeout(&self) -> Option<Instant> {
+        match &self.state {
+            LifecycleState::Opening(retry) | LifecycleState::AddingRoute(retry) => retry.next_attempt,
+            LifecycleState::AwaitingSvid(deadline) | LifecycleState::Suspended(deadline) => *deadline,
+            LifecycleState::Running(app) => app.next_timeout(),
+            LifecycleState::Draining { next_poll, .. } | LifecycleState::Closing { next_poll, .. } => Some(*next_poll),
+            LifecycleState::New | LifecycleState::FetchingCredentials | LifecycleState::Gone | LifecycleState::Releasing { .. } | LifecycleState::Terminated => None,
         }
     }
 
     /// Whether nothing is held any more.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        matches!(self.at, At::Over)
+    pub fn is_terminated(&self) -> bool {
+        matches!(self.state, LifecycleState::Terminated)
     }
 
-    fn want(&mut self, goal: Goal, now: &Now) {
-        self.goal = goal;
-        match (&self.at, self.goal.end) {
-            (At::Draining { why, .. }, Some(End::Cut(_))) => {
-                let why = *why;
-                self.close(why, now);
+    fn on_desired_state(&mut self, desired: DesiredState, now: &Conditions) {
+        self.desired = desired;
+        match (&self.state, self.desired.stop) {
+            (LifecycleState::Draining { reason, .. }, Some(StopMode::Abort(_))) => {
+                let reason = *reason;
+                self.close(reason, now);
             }
-            (At::Draining { .. } | At::Closing { .. } | At::Releasing { .. } | At::Over, _) => {}
-            (_, Some(end)) => self.end(end, now),
-            (At::Gone, None) => {}
-            (At::Lost(until), None) => {
-                if until.is_none() {
-                    self.take_back();
+            (LifecycleState::Draining { .. } | LifecycleState::Closing { .. } | LifecycleState::Releasing { .. } | LifecycleState::Terminated, _) => {}
+            (_, Some(end)) => self.termination(end, now),
+            (LifecycleState::Gone, None) => {}
+            (LifecycleState::Suspended(deadline), None) => {
+                if deadline.is_none() {
+                    self.resume();
                 }
             }
-            (_, None) if self.goal.suspended => self.lose_guest(now),
-            (At::New, None) => self.open(),
-            (_, None) if self.backend != self.goal.order.guest.backend => {
+            (_, None) if self.desired.suspended => self.on_guest_lost(now),
+            (LifecycleState::New, None) => self.open(),
+            (_, None) if self.backend != self.desired.spec.guest.backend => {
                 // Another guest is ordered, which is only allowed before anything was served.
-                self.steps.extend([Step::StopAsking, Step::Stage(Stage::Waiting)]);
+                self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
                 self.open();
             }
-            (_, None) => self.look_at_app(),
+            (_, None) => self.reconcile_app(),
         }
     }
 
     /// Binds the ports and opens the guest's acceptor.
     fn open(&mut self) {
-        if self.backend != self.goal.order.guest.backend {
-            self.backend = self.goal.order.guest.backend.clone();
-            self.steps.push(Step::CloseGuest);
+        if self.backend != self.desired.spec.guest.backend {
+            self.backend = self.desired.spec.guest.backend.clone();
+            self.actions.push(Action::CloseGuest);
         }
-        self.report(Phase::Waiting, Why::WaitingForSvid, "ports and guest socket are being opened");
-        self.at = At::Opening(Retry::begin(&self.timing));
-        self.steps.push(Step::Open { order: Arc::clone(&self.goal.order), listen: false });
+        self.report(Phase::Waiting, PhaseReason::WaitingForSvid, "ports and guest socket are being opened");
+        self.state = LifecycleState::Opening(Retry::new(&self.timing));
+        self.actions.push(Action::Open { spec: Arc::clone(&self.desired.spec), listen: false });
     }
 
-    fn opened(&mut self, opened: Result<(), Failure>, now: &Now) {
-        match &mut self.at {
-            At::Opening(retry) => match opened {
+    fn open_result(&mut self, opened: Result<(), OpenError>, now: &Conditions) {
+        match &mut self.state {
+            LifecycleState::Opening(retry) => match opened {
                 Ok(()) => {
-                    self.at = At::Svid(Some(now.time + self.timing.svid_deadline));
-                    self.steps.push(Step::FollowSvid);
+                    self.state = LifecycleState::AwaitingSvid(Some(now.time + self.timing.svid_timeout));
+                    self.actions.push(Action::WatchSvid);
                 }
-                Err(Failure { why, message }) => {
-                    retry.pause(&self.timing, now);
-                    self.report(Phase::Waiting, why, message);
+                Err(OpenError { reason, message }) => {
+                    retry.schedule(&self.timing, now);
+                    self.report(Phase::Waiting, reason, message);
                 }
             },
-            At::Following(app) => {
-                let steps = app.opened(opened, &self.goal.order, &self.svid, now);
-                self.steps.extend(steps);
+            LifecycleState::Running(app) => {
+                let actions = app.on_opened(opened, &self.desired.spec, &self.svid, now);
+                self.actions.extend(actions);
             }
             _ => {}
         }
@@ -234,116 +234,116 @@ impl Life {
 
     /// An SVID is in force as soon as the source has it. An old one serves until it expires; then handshakes fail until there is
     /// another.
-    fn take_svid(&mut self, svid: Svid, now: &Now) {
+    fn on_svid(&mut self, svid: SvidStatus, now: &Conditions) {
         self.svid = svid;
-        let is_revoked = matches!(self.svid, Svid::Revoked(_));
-        match &self.at {
-            At::Svid(_) => self.look_at_svid(now),
-            At::Route(_) | At::Credentials | At::Following(_) if is_revoked => {
+        let is_revoked = matches!(self.svid, SvidStatus::Revoked(_));
+        match &self.state {
+            LifecycleState::AwaitingSvid(_) => self.check_svid(now),
+            LifecycleState::AddingRoute(_) | LifecycleState::FetchingCredentials | LifecycleState::Running(_) if is_revoked => {
                 // Whoever took the SVID back wants the workload to reach nobody, and to be reached by nobody.
-                self.steps.extend([Step::StopAsking, Step::Stage(Stage::Waiting)]);
-                self.at = At::Svid(Some(now.time + self.timing.svid_deadline));
-                self.look_at_svid(now);
+                self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
+                self.state = LifecycleState::AwaitingSvid(Some(now.time + self.timing.svid_timeout));
+                self.check_svid(now);
             }
-            At::Draining { why, .. } if is_revoked => {
-                let why = *why;
-                self.close(why, now);
+            LifecycleState::Draining { reason, .. } if is_revoked => {
+                let reason = *reason;
+                self.close(reason, now);
             }
             _ => {}
         }
     }
 
-    fn look_at_svid(&mut self, now: &Now) {
-        let At::Svid(until) = &mut self.at else { return };
-        if matches!(self.svid, Svid::Ready { .. }) {
+    fn check_svid(&mut self, now: &Conditions) {
+        let LifecycleState::AwaitingSvid(deadline) = &mut self.state else { return };
+        if matches!(self.svid, SvidStatus::Ready { .. }) {
             return self.add_route();
         }
-        if until.is_some_and(|until| until <= now.time) {
-            *until = None;
+        if deadline.is_some_and(|deadline| deadline <= now.time) {
+            *deadline = None;
         }
-        let why = if until.is_none() { Why::SvidTimeout } else { Why::WaitingForSvid };
-        let missing = self.svid.problem().unwrap_or_default().to_owned();
-        self.report(Phase::Waiting, why, missing);
+        let reason = if deadline.is_none() { PhaseReason::SvidTimeout } else { PhaseReason::WaitingForSvid };
+        let message = self.svid.error().unwrap_or_default().to_owned();
+        self.report(Phase::Waiting, reason, message);
     }
 
-    fn may_call_out(&mut self) {
-        if !matches!(self.at, At::Credentials) {
+    fn enable_egress(&mut self) {
+        if !matches!(self.state, LifecycleState::FetchingCredentials) {
             return;
         }
-        self.steps.push(Step::Stage(Stage::EgressOnly));
-        self.report(Phase::SvidReady, Why::Fine, "the app may call out");
-        let (app, check) = Following::begin(&self.goal.order, &self.timing);
-        self.at = At::Following(app);
-        self.steps.push(check);
+        self.actions.push(Action::Stage(EndpointStage::EgressOnly));
+        self.report(Phase::SvidReady, PhaseReason::Normal, "the app may call out");
+        let (app, check) = AppMonitor::new(&self.desired.spec, &self.timing);
+        self.state = LifecycleState::Running(app);
+        self.actions.push(check);
     }
 
-    fn look_at_app(&mut self) {
-        if let At::Following(app) = &mut self.at {
-            self.steps.extend(app.look_again(&self.goal.order));
+    fn reconcile_app(&mut self) {
+        if let LifecycleState::Running(app) = &mut self.state {
+            self.actions.extend(app.recheck(&self.desired.spec));
         }
     }
 
     /// Suspends the endpoint of a lost guest. Another guest may soon have its CID, so only a newer generation serves
     /// again. A hybrid socket lies in the folder of its pod: what comes over it with the boot token is the same guest.
-    fn lose_guest(&mut self, now: &Now) {
-        self.steps.extend([Step::StopAsking, Step::Stage(Stage::Waiting)]);
+    fn on_guest_lost(&mut self, now: &Conditions) {
+        self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
         if matches!(self.backend, Backend::Hybrid { .. }) {
-            self.at = At::Lost(Some(now.time + LOST_TIME));
-            self.steps.push(Step::AwaitGuest(true));
+            self.state = LifecycleState::Suspended(Some(now.time + MIN_SUSPEND_TIME));
+            self.actions.push(Action::AwaitGuest(true));
             let message = "the guest is lost; it serves again when its relay is back, or in a newer generation";
-            self.report(Phase::Waiting, Why::PresenceLost, message);
+            self.report(Phase::Waiting, PhaseReason::PresenceLost, message);
         } else {
-            self.at = At::Gone;
-            self.steps.push(Step::CloseGuest);
-            self.report(Phase::Waiting, Why::PresenceLost, "the guest is lost; a newer generation is needed");
+            self.state = LifecycleState::Gone;
+            self.actions.push(Action::CloseGuest);
+            self.report(Phase::Waiting, PhaseReason::PresenceLost, "the guest is lost; a newer generation is needed");
         }
     }
 
-    fn take_back(&mut self) {
-        if !self.goal.suspended {
-            self.steps.push(Step::AwaitGuest(false));
+    fn resume(&mut self) {
+        if !self.desired.suspended {
+            self.actions.push(Action::AwaitGuest(false));
             self.open();
         }
     }
 
-    fn time_passed(&mut self, now: &Now) {
-        if self.wakes().is_none_or(|due| now.time < due) {
+    fn on_timeout(&mut self, now: &Conditions) {
+        if self.next_timeout().is_none_or(|due| now.time < due) {
             return;
         }
-        match &mut self.at {
-            At::Opening(retry) => {
-                retry.at = None;
-                self.steps.push(Step::Open { order: Arc::clone(&self.goal.order), listen: false });
+        match &mut self.state {
+            LifecycleState::Opening(retry) => {
+                retry.next_attempt = None;
+                self.actions.push(Action::Open { spec: Arc::clone(&self.desired.spec), listen: false });
             }
-            At::Route(retry) => {
-                retry.at = None;
-                self.ask_for_route();
+            LifecycleState::AddingRoute(retry) => {
+                retry.next_attempt = None;
+                self.request_route();
             }
-            At::Svid(_) => self.look_at_svid(now),
-            At::Lost(until) => {
-                *until = None;
-                self.take_back();
+            LifecycleState::AwaitingSvid(_) => self.check_svid(now),
+            LifecycleState::Suspended(deadline) => {
+                *deadline = None;
+                self.resume();
             }
-            At::Following(app) => self.steps.push(app.check(&self.goal.order)),
-            At::Draining { why, until, look, pause } => {
-                let (why, until) = (*why, *until);
-                *look = (now.time + *pause).min(until);
-                *pause = (*pause * 2).min(LOOK.1);
-                self.look_at_open(why, until, now);
+            LifecycleState::Running(app) => self.actions.push(app.check(&self.desired.spec)),
+            LifecycleState::Draining { reason, deadline, next_poll, poll_interval } => {
+                let (reason, deadline) = (*reason, *deadline);
+                *next_poll = (now.time + *poll_interval).min(deadline);
+                *poll_interval = (*poll_interval * 2).min(DRAIN_POLL_INTERVAL.1);
+                self.poll_drain(reason, deadline, now);
             }
-            At::Closing { why, cut, until, look } => {
-                *look = now.time + LOOK.0;
-                if now.is_quiet || now.time >= *until {
-                    self.at = At::Releasing { why: *why, cut: *cut };
-                    self.steps.push(Step::GiveBack);
+            LifecycleState::Closing { reason, aborted, deadline, next_poll } => {
+                *next_poll = now.time + DRAIN_POLL_INTERVAL.0;
+                if now.is_idle || now.time >= *deadline {
+                    self.state = LifecycleState::Releasing { reason: *reason, aborted: *aborted };
+                    self.actions.push(Action::ReleaseResources);
                     self.release();
                 }
             }
-            At::New | At::Credentials | At::Gone | At::Releasing { .. } | At::Over => {}
+            LifecycleState::New | LifecycleState::FetchingCredentials | LifecycleState::Gone | LifecycleState::Releasing { .. } | LifecycleState::Terminated => {}
         }
     }
 
-    fn report(&mut self, phase: Phase, why: Why, message: impl Into<String>) {
-        self.steps.push(Step::Report(phase, why, message.into()));
+    fn report(&mut self, phase: Phase, reason: PhaseReason, message: impl Into<String>) {
+        self.actions.push(Action::Report(phase, reason, message.into()));
     }
 }

@@ -1,48 +1,48 @@
 //! The route to the endpoint's addresses: who has it, and when it is asked for.
 
-use super::events::{Now, Step};
-use super::{At, Life, Retry};
-use crate::control::why::{Phase, Why};
+use super::events::{Conditions, Action};
+use super::{LifecycleState, EndpointStateMachine, Retry};
+use crate::control::why::{Phase, PhaseReason};
 
 /// Whose the route is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum RouteState {
     None,
     /// Asked for, and not answered.
-    Asked,
-    Ours,
+    Requested,
+    Held,
 }
 
-impl Life {
+impl EndpointStateMachine {
     /// Adds the route to the endpoint's addresses, or waits until somebody else has.
     pub(super) fn add_route(&mut self) {
-        self.at = At::Route(Retry::begin(&self.timing));
-        self.ask_for_route();
+        self.state = LifecycleState::AddingRoute(Retry::new(&self.timing));
+        self.request_route();
     }
 
-    pub(super) fn ask_for_route(&mut self) {
+    pub(super) fn request_route(&mut self) {
         // The answer to an earlier question is as good.
-        if self.route != Route::Asked {
-            self.route = Route::Asked;
-            self.steps.push(Step::AddRoute);
+        if self.route != RouteState::Requested {
+            self.route = RouteState::Requested;
+            self.actions.push(Action::AddRoute);
         }
     }
 
-    pub(super) fn routed(&mut self, routed: Result<(), String>, now: &Now) {
-        self.route = if routed.is_ok() { Route::Ours } else { Route::None };
-        match &mut self.at {
-            At::Route(retry) => match routed {
+    pub(super) fn route_result(&mut self, routed: Result<(), String>, now: &Conditions) {
+        self.route = if routed.is_ok() { RouteState::Held } else { RouteState::None };
+        match &mut self.state {
+            LifecycleState::AddingRoute(retry) => match routed {
                 Ok(()) => {
-                    self.at = At::Credentials;
-                    self.steps.push(Step::AskCredentials);
+                    self.state = LifecycleState::FetchingCredentials;
+                    self.actions.push(Action::FetchCredentials);
                 }
                 Err(message) => {
-                    retry.pause(&self.timing, now);
+                    retry.schedule(&self.timing, now);
                     // Whoever adds external routes does so for an SVID that is there, and must hear of it before.
-                    self.report(Phase::SvidReady, Why::RouteMissing, message);
+                    self.report(Phase::SvidReady, PhaseReason::RouteMissing, message);
                 }
             },
-            At::Releasing { .. } => self.release(),
+            LifecycleState::Releasing { .. } => self.release(),
             _ => {}
         }
     }

@@ -6,33 +6,33 @@ use std::net::IpAddr;
 use nova_model::Backend;
 use nova_proto::ids::{PodUid, WorkloadId};
 
-use super::Fate;
+use super::EntryState;
 use super::conflict::conflict;
-use crate::control::order::Key;
+use crate::control::order::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
-    order: EndpointSpec,
+    spec: EndpointSpec,
     /// The newer generation that takes its place when its life has ended.
     next: Option<EndpointSpec>,
-    pub(super) fate: Fate,
+    pub(super) state: EntryState,
     /// The guest is lost.
     pub(super) suspended: bool,
     /// Another generation that was removed before it began: told as drained when this one has ended, because only then
     /// nothing is held.
-    pub(super) also: Option<Key>,
+    pub(super) removed_successor: Option<EndpointKey>,
     /// The newest one that the source has named, also if it was removed before it began.
-    pub(super) known: Named,
+    pub(super) latest: Version,
 }
 
 /// The epoch in which a source has named a generation, and the generation. One of a later epoch is newer, whatever its number: the source
 /// may count anew.
-pub(super) type Named = (u64, u64);
+pub(super) type Version = (u64, u64);
 
 impl Entry {
-    pub(super) fn order(&self) -> &EndpointSpec {
-        &self.order
+    pub(super) fn spec(&self) -> &EndpointSpec {
+        &self.spec
     }
 
     pub(super) fn next(&self) -> Option<&EndpointSpec> {
@@ -40,11 +40,11 @@ impl Entry {
     }
 
     pub(super) fn newest(&self) -> &EndpointSpec {
-        self.next.as_ref().unwrap_or(&self.order)
+        self.next.as_ref().unwrap_or(&self.spec)
     }
 
-    fn orders(&self) -> impl Iterator<Item = &EndpointSpec> {
-        std::iter::once(&self.order).chain(&self.next)
+    fn specs(&self) -> impl Iterator<Item = &EndpointSpec> {
+        std::iter::once(&self.spec).chain(&self.next)
     }
 }
 
@@ -74,43 +74,43 @@ impl Entries {
     }
 
     /// Another pod's order that owns something that `order` asks for.
-    pub(super) fn rival(&self, order: &EndpointSpec) -> Option<&EndpointSpec> {
-        let is_other = |pod: &&PodUid| **pod != order.pod_uid;
-        let cid = match &order.guest.backend {
+    pub(super) fn find_conflicting(&self, spec: &EndpointSpec) -> Option<&EndpointSpec> {
+        let is_other = |pod: &&PodUid| **pod != spec.pod_uid;
+        let cid = match &spec.guest.backend {
             Backend::Vsock { cid } => self.cids.get(cid),
             Backend::Hybrid { .. } | Backend::Uds { .. } => None,
         };
         // One is as good as all: they have the same tenant.
-        let replica = self.workloads.get(&order.workload.id).and_then(|pods| pods.iter().find(is_other));
-        let owners = order.ips().filter_map(|ip| self.ips.get(&ip)).chain(replica).chain(cid);
+        let replica = self.workloads.get(&spec.workload.id).and_then(|pods| pods.iter().find(is_other));
+        let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(replica).chain(cid);
         let entries = owners.filter(is_other).filter_map(|pod| self.by_pod.get(pod));
-        entries.flat_map(Entry::orders).find(|other| conflict(order, other).is_some())
+        entries.flat_map(Entry::specs).find(|other| conflict(spec, other).is_some())
     }
 
     /// Begins with an order of this epoch; what the table knew of its pod is gone.
-    pub(super) fn begin(&mut self, order: EndpointSpec, epoch: u64) {
-        let pod = order.pod_uid.clone();
+    pub(super) fn insert(&mut self, spec: EndpointSpec, epoch: u64) {
+        let pod = spec.pod_uid.clone();
         self.remove(&pod);
-        let known = (epoch, order.generation);
-        let entry = Entry { order, next: None, fate: Fate::Live, suspended: false, also: None, known };
-        self.claim(&entry);
+        let latest = (epoch, spec.generation);
+        let entry = Entry { spec, next: None, state: EntryState::Live, suspended: false, removed_successor: None, latest };
+        self.index(&entry);
         self.by_pod.insert(pod, entry);
     }
 
     /// Changes the order of an entry in place.
-    pub(super) fn update(&mut self, order: EndpointSpec) {
-        let pod = order.pod_uid.clone();
-        self.change(&pod, |entry| entry.order = order);
+    pub(super) fn update(&mut self, spec: EndpointSpec) {
+        let pod = spec.pod_uid.clone();
+        self.modify(&pod, |entry| entry.spec = spec);
     }
 
     /// Sets which generation follows on a pod's present one.
     pub(super) fn set_next(&mut self, pod: &PodUid, next: Option<EndpointSpec>) {
-        self.change(pod, |entry| entry.next = next);
+        self.modify(pod, |entry| entry.next = next);
     }
 
     pub(super) fn remove(&mut self, pod: &PodUid) -> Option<Entry> {
         let entry = self.by_pod.remove(pod)?;
-        self.disclaim(&entry);
+        self.unindex(&entry);
         Some(entry)
     }
 
@@ -125,39 +125,39 @@ impl Entries {
         self.changed.pop()
     }
 
-    fn change(&mut self, pod: &PodUid, change: impl FnOnce(&mut Entry)) {
+    fn modify(&mut self, pod: &PodUid, change: impl FnOnce(&mut Entry)) {
         let Some(mut entry) = self.remove(pod) else { return };
         change(&mut entry);
-        self.claim(&entry);
+        self.index(&entry);
         self.by_pod.insert(pod.clone(), entry);
     }
 
-    fn claim(&mut self, entry: &Entry) {
-        for order in entry.orders() {
-            let pod = &order.pod_uid;
-            self.ips.extend(order.ips().map(|ip| (ip, pod.clone())));
-            if let Backend::Vsock { cid } = order.guest.backend {
+    fn index(&mut self, entry: &Entry) {
+        for spec in entry.specs() {
+            let pod = &spec.pod_uid;
+            self.ips.extend(spec.ips().map(|ip| (ip, pod.clone())));
+            if let Backend::Vsock { cid } = spec.guest.backend {
                 self.cids.insert(cid, pod.clone());
             }
-            self.workloads.entry(order.workload.id.clone()).or_default().insert(pod.clone());
+            self.workloads.entry(spec.workload.id.clone()).or_default().insert(pod.clone());
         }
     }
 
-    fn disclaim(&mut self, entry: &Entry) {
-        for order in entry.orders() {
-            for ip in order.ips() {
+    fn unindex(&mut self, entry: &Entry) {
+        for spec in entry.specs() {
+            for ip in spec.ips() {
                 self.ips.remove(&ip);
             }
-            if let Backend::Vsock { cid } = order.guest.backend {
+            if let Backend::Vsock { cid } = spec.guest.backend {
                 self.cids.remove(&cid);
             }
-            if let Some(pods) = self.workloads.get_mut(&order.workload.id) {
-                pods.remove(&order.pod_uid);
+            if let Some(pods) = self.workloads.get_mut(&spec.workload.id) {
+                pods.remove(&spec.pod_uid);
                 if pods.is_empty() {
-                    self.workloads.remove(&order.workload.id);
+                    self.workloads.remove(&spec.workload.id);
                 }
             }
         }
-        self.changed.push(entry.order.pod_uid.clone());
+        self.changed.push(entry.spec.pod_uid.clone());
     }
 }

@@ -5,53 +5,53 @@ use std::collections::{HashMap, VecDeque};
 use nova_proto::ids::PodUid;
 
 use super::rules::{older_generation, reject};
-use crate::control::order::{Key, Rejection};
-use crate::control::why::Why;
+use crate::control::order::{EndpointKey, Rejection};
+use crate::control::why::PhaseReason;
 use crate::endpoint::EndpointSpec;
 
 /// Pods that are remembered; pod uids do not come back, so this only has to outlast messages in flight.
-const MAX: usize = 10_000;
+const MAX_TOMBSTONES: usize = 10_000;
 
 #[derive(Default)]
 pub(super) struct History {
-    gone: HashMap<PodUid, Gone>,
-    order: VecDeque<PodUid>,
+    tombstones: HashMap<PodUid, Tombstone>,
+    insertion_order: VecDeque<PodUid>,
 }
 
-struct Gone {
+struct Tombstone {
     generation: u64,
-    lost: bool,
+    guest_lost: bool,
 }
 
 impl History {
     /// `lost`: its guest was lost, so this generation must never serve again.
-    pub(super) fn remember(&mut self, key: Key, lost: bool) {
-        let Key { pod, generation } = key;
-        if self.gone.insert(pod.clone(), Gone { generation, lost }).is_none() {
-            self.order.push_back(pod);
+    pub(super) fn insert(&mut self, key: EndpointKey, guest_lost: bool) {
+        let EndpointKey { pod, generation } = key;
+        if self.tombstones.insert(pod.clone(), Tombstone { generation, guest_lost }).is_none() {
+            self.insertion_order.push_back(pod);
         }
-        if self.order.len() > MAX
-            && let Some(oldest) = self.order.pop_front()
+        if self.insertion_order.len() > MAX_TOMBSTONES
+            && let Some(oldest) = self.insertion_order.pop_front()
         {
-            self.gone.remove(&oldest);
+            self.tombstones.remove(&oldest);
         }
     }
 
     /// Refuses an order that may not follow on the generation that the pod had.
-    pub(super) fn check(&self, order: &EndpointSpec) -> Result<(), Rejection> {
-        let Some(gone) = self.gone.get(&order.pod_uid) else { return Ok(()) };
-        if order.generation < gone.generation {
-            return Err(older_generation(order, gone.generation));
+    pub(super) fn check(&self, spec: &EndpointSpec) -> Result<(), Rejection> {
+        let Some(tombstone) = self.tombstones.get(&spec.pod_uid) else { return Ok(()) };
+        if spec.generation < tombstone.generation {
+            return Err(older_generation(spec, tombstone.generation));
         }
-        if order.generation == gone.generation && gone.lost {
-            let message = format!("the guest of generation {} was lost; send a newer generation", gone.generation);
-            return Err(reject(order, Why::PresenceLost, message));
+        if spec.generation == tombstone.generation && tombstone.guest_lost {
+            let message = format!("the guest of generation {} was lost; send a newer generation", tombstone.generation);
+            return Err(reject(spec, PhaseReason::PresenceLost, message));
         }
         Ok(())
     }
 
     pub(super) fn clear(&mut self) {
-        self.gone.clear();
-        self.order.clear();
+        self.tombstones.clear();
+        self.insertion_order.clear();
     }
 }

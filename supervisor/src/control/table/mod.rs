@@ -27,10 +27,10 @@ use nova_proto::ids::PodUid;
 use self::conflict::conflict;
 use self::entries::Entries;
 use self::history::History;
-use self::rules::{check_in_place, drained, is_another, older_generation, reject};
-use self::waiting::Waiting;
-use super::order::{Key, Rejection, Row, Update};
-use super::why::{Phase, Why};
+use self::rules::{check_in_place, drained, is_different_generation, older_generation, reject};
+use self::waiting::ParkedSpecs;
+use super::order::{EndpointKey, Rejection, EndpointResult, Update};
+use super::why::{Phase, PhaseReason};
 use crate::endpoint::EndpointSpec;
 
 /// What the service shall do.
@@ -41,24 +41,24 @@ pub enum Action {
     /// Change an endpoint in place.
     Update(EndpointSpec),
     /// Let its connections finish, then end its life.
-    Drain(Key, Why),
+    Drain(EndpointKey, PhaseReason),
     /// Cut its connections, then end its life.
-    Close(Key, Why),
+    Close(EndpointKey, PhaseReason),
     /// Serve nothing until the guest is back, or a newer generation comes.
-    Suspend(Key),
+    Suspend(EndpointKey),
     /// The guest is back.
-    Resume(Key),
+    Resume(EndpointKey),
     /// Tell its last status once more.
-    Repeat(Key),
+    Resend(EndpointKey),
     /// The endpoint is gone: remove it from all tables.
     Forget(PodUid),
     /// Tell the source this status.
-    Report(Verdict),
+    Report(PodStatus),
 }
 
 /// A status of a pod that has no lifecycle task to tell it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct PodStatus {
     /// The pod uid as sent.
     pub pod: String,
     /// The generation as sent.
@@ -66,13 +66,13 @@ pub struct Verdict {
     /// `Rejected`, `Waiting` or `Drained`.
     pub phase: Phase,
     /// Why it is in this phase.
-    pub why: Why,
+    pub reason: PhaseReason,
     /// The reason in words.
     pub message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum EntryState {
     Live,
     Draining,
     Drained,
@@ -82,54 +82,54 @@ enum Fate {
 
 /// All endpoints a source told of.
 #[derive(Default)]
-pub struct Table {
+pub struct AssignmentTable {
     epoch: u64,
     entries: Entries,
-    waiting: Waiting,
+    parked: ParkedSpecs,
     history: History,
 }
 
-impl Table {
+impl AssignmentTable {
     /// Applies an update.
     pub fn apply(&mut self, update: Update) -> Vec<Action> {
         let mut actions = Vec::new();
         match update {
-            Update::Snapshot { epoch, rows } => self.snapshot(epoch, rows, &mut actions),
+            Update::Snapshot { epoch, rows } => self.apply_snapshot(epoch, rows, &mut actions),
             Update::Upsert(row) => self.row(*row, &mut actions),
             Update::Remove(key) => self.remove(&key, &mut actions),
         }
-        self.let_in_who_waited(&mut actions);
+        self.retry_parked(&mut actions);
         actions
     }
 
     /// The life of an endpoint has ended: nothing of it is held any more.
-    pub fn ended(&mut self, key: &Key) -> Vec<Action> {
+    pub fn on_task_exit(&mut self, key: &EndpointKey) -> Vec<Action> {
         let mut actions = Vec::new();
-        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| Key::of(entry.order()) == *key) else {
+        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| EndpointKey::from_spec(entry.spec()) == *key) else {
             return actions;
         };
         // What was to follow in an earlier epoch, and was not named since, does not.
-        let next = entry.next().filter(|_| entry.known.0 == self.epoch).cloned();
-        match (next, entry.fate) {
+        let next = entry.next().filter(|_| entry.latest.0 == self.epoch).cloned();
+        match (next, entry.state) {
             (Some(next), _) => {
-                actions.extend(entry.also.as_ref().map(drained));
+                actions.extend(entry.removed_successor.as_ref().map(drained));
                 self.start(next, &mut actions);
             }
-            (None, Fate::Draining | Fate::Live) => {
-                entry.fate = Fate::Drained;
+            (None, EntryState::Draining | EntryState::Live) => {
+                entry.state = EntryState::Drained;
                 // A drained endpoint keeps its address until it is removed.
                 return actions;
             }
-            (None, Fate::Drained | Fate::Closing) => self.forget(key, &mut actions),
+            (None, EntryState::Drained | EntryState::Closing) => self.forget(key, &mut actions),
         }
-        self.let_in_who_waited(&mut actions);
+        self.retry_parked(&mut actions);
         actions
     }
 
     /// The guest of an endpoint is lost.
-    pub fn presence_lost(&mut self, key: &Key) -> Vec<Action> {
+    pub fn presence_lost(&mut self, key: &EndpointKey) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
-            Some(entry) if Key::of(entry.order()) == *key && entry.fate == Fate::Live && !entry.suspended => {
+            Some(entry) if EndpointKey::from_spec(entry.spec()) == *key && entry.state == EntryState::Live && !entry.suspended => {
                 entry.suspended = true;
                 vec![Action::Suspend(key.clone())]
             }
@@ -138,9 +138,9 @@ impl Table {
     }
 
     /// The guest of an endpoint is back, and was proven to be the same boot.
-    pub fn presence_back(&mut self, key: &Key) -> Vec<Action> {
+    pub fn presence_restored(&mut self, key: &EndpointKey) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
-            Some(entry) if Key::of(entry.order()) == *key && entry.fate == Fate::Live && entry.suspended => {
+            Some(entry) if EndpointKey::from_spec(entry.spec()) == *key && entry.state == EntryState::Live && entry.suspended => {
                 entry.suspended = false;
                 vec![Action::Resume(key.clone())]
             }
@@ -150,175 +150,175 @@ impl Table {
 
     /// Ends every life: the supervisor shuts down.
     pub fn drain_all(&mut self) -> Vec<Action> {
-        self.waiting.clear();
+        self.parked.clear();
         let mut actions = Vec::new();
         let pods: Vec<_> = self.entries.iter().map(|(pod, _)| pod.clone()).collect();
         for pod in &pods {
             self.entries.set_next(pod, None);
-            if let Some(entry) = self.entries.get_mut(pod).filter(|entry| entry.fate == Fate::Live) {
-                entry.fate = Fate::Closing;
-                actions.push(Action::Drain(Key::of(entry.order()), Why::Shutdown));
+            if let Some(entry) = self.entries.get_mut(pod).filter(|entry| entry.state == EntryState::Live) {
+                entry.state = EntryState::Closing;
+                actions.push(Action::Drain(EndpointKey::from_spec(entry.spec()), PhaseReason::Shutdown));
             }
         }
         actions
     }
 
-    fn upsert(&mut self, order: EndpointSpec, actions: &mut Vec<Action>) {
-        match self.try_upsert(&order, actions) {
-            Ok(()) => drop(self.waiting.forget(&order.pod_uid)),
+    fn upsert(&mut self, spec: EndpointSpec, actions: &mut Vec<Action>) {
+        match self.try_upsert(&spec, actions) {
+            Ok(()) => drop(self.parked.remove(&spec.pod_uid)),
             Err(rejection) => {
-                if matches!(rejection.why, Why::IpInUse | Why::CidInUse | Why::WorkloadInUse) {
-                    self.wait(order);
+                if matches!(rejection.reason, PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) {
+                    self.park(spec);
                 }
                 actions.push(Action::Report(rejection.into()));
             }
         }
     }
 
-    fn try_upsert(&mut self, order: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
-        let named = (self.epoch, order.generation);
-        match self.entries.get(&order.pod_uid) {
-            Some(entry) if named < entry.known => return Err(older_generation(order, entry.known.1)),
+    fn try_upsert(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+        let version = (self.epoch, spec.generation);
+        match self.entries.get(&spec.pod_uid) {
+            Some(entry) if version < entry.latest => return Err(older_generation(spec, entry.latest.1)),
             // In a later epoch, the same number can be another generation than that of a life which is about to end, or of another boot.
             Some(entry)
-                if [entry.known.1, entry.newest().generation] == [order.generation; 2]
-                    && !(entry.known.0 < self.epoch && is_another(entry, order)) =>
+                if [entry.latest.1, entry.newest().generation] == [spec.generation; 2]
+                    && !(entry.latest.0 < self.epoch && is_different_generation(entry, spec)) =>
             {
-                return self.same_generation(order, actions);
+                return self.same_generation(spec, actions);
             }
             Some(_) => {}
-            None => self.history.check(order)?,
+            None => self.history.check(spec)?,
         }
-        self.new_generation(order, actions)
+        self.new_generation(spec, actions)
     }
 
-    fn new_generation(&mut self, order: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
-        self.check_conflict(order)?;
-        match self.entries.get_mut(&order.pod_uid) {
-            Some(entry) if entry.fate != Fate::Drained => {
-                if entry.fate != Fate::Closing {
-                    entry.fate = Fate::Closing;
-                    actions.push(Action::Close(Key::of(entry.order()), Why::Superseded));
+    fn new_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+        self.check_conflict(spec)?;
+        match self.entries.get_mut(&spec.pod_uid) {
+            Some(entry) if entry.state != EntryState::Drained => {
+                if entry.state != EntryState::Closing {
+                    entry.state = EntryState::Closing;
+                    actions.push(Action::Close(EndpointKey::from_spec(entry.spec()), PhaseReason::Superseded));
                 }
-                entry.known = (self.epoch, order.generation);
-                self.entries.set_next(&order.pod_uid, Some(order.clone()));
+                entry.latest = (self.epoch, spec.generation);
+                self.entries.set_next(&spec.pod_uid, Some(spec.clone()));
             }
-            None | Some(_) => self.start(order.clone(), actions),
+            None | Some(_) => self.start(spec.clone(), actions),
         }
         Ok(())
     }
 
-    fn same_generation(&mut self, order: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
-        let Some(entry) = self.entries.get_mut(&order.pod_uid) else { return Ok(()) };
-        let has_begun = entry.next().is_none();
-        if has_begun {
-            check_in_place(entry, order)?;
+    fn same_generation(&mut self, spec: &EndpointSpec, actions: &mut Vec<Action>) -> Result<(), Rejection> {
+        let Some(entry) = self.entries.get_mut(&spec.pod_uid) else { return Ok(()) };
+        let has_started = entry.next().is_none();
+        if has_started {
+            check_in_place(entry, spec)?;
         }
-        entry.known = (self.epoch, order.generation);
-        let (is_live, is_changed) = (entry.fate == Fate::Live, entry.order() != order);
-        self.check_conflict(order)?;
-        if !has_begun {
+        entry.latest = (self.epoch, spec.generation);
+        let (is_live, is_changed) = (entry.state == EntryState::Live, entry.spec() != spec);
+        self.check_conflict(spec)?;
+        if !has_started {
             // Nothing was begun with it, so anything may change.
-            self.entries.set_next(&order.pod_uid, Some(order.clone()));
+            self.entries.set_next(&spec.pod_uid, Some(spec.clone()));
         } else if !is_live {
-            actions.push(Action::Repeat(Key::of(order)));
+            actions.push(Action::Resend(EndpointKey::from_spec(spec)));
         } else if is_changed {
-            self.entries.update(order.clone());
-            actions.push(Action::Update(order.clone()));
-            if order.state == State::Draining {
-                self.set_fate(&order.pod_uid, Fate::Draining);
-                actions.push(Action::Drain(Key::of(order), Why::Ordered));
+            self.entries.update(spec.clone());
+            actions.push(Action::Update(spec.clone()));
+            if spec.state == State::Draining {
+                self.set_state(&spec.pod_uid, EntryState::Draining);
+                actions.push(Action::Drain(EndpointKey::from_spec(spec), PhaseReason::Requested));
             }
         }
         Ok(())
     }
 
-    fn set_fate(&mut self, pod: &PodUid, fate: Fate) {
+    fn set_state(&mut self, pod: &PodUid, state: EntryState) {
         if let Some(entry) = self.entries.get_mut(pod) {
-            entry.fate = fate;
+            entry.state = state;
         }
     }
 
-    fn check_conflict(&self, order: &EndpointSpec) -> Result<(), Rejection> {
-        match self.entries.rival(order).and_then(|rival| conflict(order, rival)) {
-            Some((why, message)) => Err(reject(order, why, message)),
+    fn check_conflict(&self, spec: &EndpointSpec) -> Result<(), Rejection> {
+        match self.entries.find_conflicting(spec).and_then(|holder| conflict(spec, holder)) {
+            Some((reason, message)) => Err(reject(spec, reason, message)),
             None => Ok(()),
         }
     }
 
-    fn start(&mut self, order: EndpointSpec, actions: &mut Vec<Action>) {
-        let key = Key::of(&order);
-        if order.state == State::Draining {
+    fn start(&mut self, spec: EndpointSpec, actions: &mut Vec<Action>) {
+        let key = EndpointKey::from_spec(&spec);
+        if spec.state == State::Draining {
             // It was never served here, so there is nothing to drain and nothing to hold.
             self.entries.remove(&key.pod);
             actions.push(Action::Forget(key.pod.clone()));
             actions.push(drained(&key));
             // An older one that comes late must not serve either.
-            self.history.remember(key, false);
+            self.history.insert(key, false);
             return;
         }
-        self.entries.begin(order.clone(), self.epoch);
-        actions.push(Action::Start(order));
+        self.entries.insert(spec.clone(), self.epoch);
+        actions.push(Action::Start(spec));
     }
 
-    fn remove(&mut self, key: &Key, actions: &mut Vec<Action>) {
-        self.waiting.forget_up_to(key);
+    fn remove(&mut self, key: &EndpointKey, actions: &mut Vec<Action>) {
+        self.parked.remove_up_to(key);
         let Some(entry) = self.entries.get_mut(&key.pod) else {
             // Asked twice, or refused before: novalet must hear that nothing is held.
             actions.push(drained(key));
             return;
         };
-        let named = (self.epoch, key.generation);
-        if named < (entry.known.0, entry.newest().generation) {
+        let version = (self.epoch, key.generation);
+        if version < (entry.latest.0, entry.newest().generation) {
             // The key names an old generation, which has ended or is about to.
             return;
         }
-        if entry.order().generation != key.generation {
-            entry.also = Some(key.clone());
-            entry.known = named.max(entry.known);
+        if entry.spec().generation != key.generation {
+            entry.removed_successor = Some(key.clone());
+            entry.latest = version.max(entry.latest);
         }
-        let present = Key::of(entry.order());
-        match entry.fate {
+        let current = EndpointKey::from_spec(entry.spec());
+        match entry.state {
             // A source that wants open connections to finish sends DRAINING first.
-            Fate::Live | Fate::Draining => {
-                entry.fate = Fate::Closing;
-                actions.push(Action::Close(present, Why::Ordered));
+            EntryState::Live | EntryState::Draining => {
+                entry.state = EntryState::Closing;
+                actions.push(Action::Close(current, PhaseReason::Requested));
                 self.entries.set_next(&key.pod, None);
             }
-            Fate::Closing => self.entries.set_next(&key.pod, None),
-            Fate::Drained => {
-                actions.push(Action::Repeat(present.clone()));
-                self.forget(&present, actions);
+            EntryState::Closing => self.entries.set_next(&key.pod, None),
+            EntryState::Drained => {
+                actions.push(Action::Resend(current.clone()));
+                self.forget(&current, actions);
             }
         }
     }
 
-    fn forget(&mut self, key: &Key, actions: &mut Vec<Action>) {
+    fn forget(&mut self, key: &EndpointKey, actions: &mut Vec<Action>) {
         if let Some(entry) = self.entries.remove(&key.pod) {
-            actions.extend(entry.also.as_ref().map(drained));
-            let (epoch, generation) = entry.known;
+            actions.extend(entry.removed_successor.as_ref().map(drained));
+            let (epoch, generation) = entry.latest;
             if epoch == self.epoch {
-                let newest = Key { generation, ..key.clone() };
-                self.history.remember(newest, entry.suspended && generation == key.generation);
+                let newest = EndpointKey { generation, ..key.clone() };
+                self.history.insert(newest, entry.suspended && generation == key.generation);
             }
             actions.push(Action::Forget(key.pod.clone()));
         }
     }
 
     /// The order waits behind the pod that owns what it asks for.
-    fn wait(&mut self, order: EndpointSpec) {
-        if let Some(owner) = self.entries.rival(&order).map(|rival| rival.pod_uid.clone()) {
-            self.waiting.put(order, owner);
+    fn park(&mut self, spec: EndpointSpec) {
+        if let Some(owner) = self.entries.find_conflicting(&spec).map(|holder| holder.pod_uid.clone()) {
+            self.parked.insert(spec, owner);
         }
     }
 
     /// Tries the orders again that wait behind pods which own less now.
-    fn let_in_who_waited(&mut self, actions: &mut Vec<Action>) {
+    fn retry_parked(&mut self, actions: &mut Vec<Action>) {
         while let Some(pod) = self.entries.take_changed() {
-            for order in self.waiting.take_behind(&pod) {
+            for spec in self.parked.take_behind(&pod) {
                 // If the order is refused again, the source knows the reason already.
-                if self.try_upsert(&order, actions).is_err() {
-                    self.wait(order);
+                if self.try_upsert(&spec, actions).is_err() {
+                    self.park(spec);
                 }
             }
         }
@@ -326,16 +326,16 @@ impl Table {
 }
 
 /// The pod of a row, as it was sent.
-pub(super) fn pod_of(row: &Row) -> &str {
+pub(super) fn pod_uid(row: &EndpointResult) -> &str {
     match row {
-        Ok(order) => order.pod_uid.as_str(),
+        Ok(spec) => spec.pod_uid.as_str(),
         Err(rejection) => &rejection.pod,
     }
 }
 
-impl From<Rejection> for Verdict {
+impl From<Rejection> for PodStatus {
     fn from(rejection: Rejection) -> Self {
-        let Rejection { pod, generation, why, message } = rejection;
-        Self { pod, generation, phase: why.phase(), why, message }
+        let Rejection { pod, generation, reason, message } = rejection;
+        Self { pod, generation, phase: reason.phase(), reason, message }
     }
 }

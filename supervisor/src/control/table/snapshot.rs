@@ -4,19 +4,19 @@ use std::collections::HashSet;
 
 use nova_proto::ids::PodUid;
 
-use super::{Action, Table, pod_of};
-use crate::control::order::{Key, Row};
+use super::{Action, AssignmentTable, pod_uid};
+use crate::control::order::{EndpointKey, EndpointResult};
 
-impl Table {
-    pub(super) fn snapshot(&mut self, epoch: u64, rows: Vec<Row>, actions: &mut Vec<Action>) {
-        self.waiting.clear();
+impl AssignmentTable {
+    pub(super) fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {
+        self.parked.clear();
         // A refused row counts as present: it must not drain the endpoint that it failed to change.
-        let present: HashSet<&str> = rows.iter().map(pod_of).collect();
-        let mut missing: Vec<Key> = self
+        let present: HashSet<&str> = rows.iter().map(pod_uid).collect();
+        let mut missing: Vec<EndpointKey> = self
             .entries
             .iter()
             .filter(|(pod, _)| !present.contains(pod.as_str()))
-            .map(|(_, entry)| Key::of(entry.newest()))
+            .map(|(_, entry)| EndpointKey::from_spec(entry.newest()))
             .collect();
         missing.sort_by(|a, b| a.pod.cmp(&b.pod));
         for key in missing {
@@ -31,12 +31,12 @@ impl Table {
         }
     }
 
-    pub(super) fn row(&mut self, row: Row, actions: &mut Vec<Action>) {
+    pub(super) fn row(&mut self, row: EndpointResult, actions: &mut Vec<Action>) {
         match row {
-            Ok(order) => self.upsert(order, actions),
+            Ok(spec) => self.upsert(spec, actions),
             Err(rejection) => {
-                if rejection.why.is_elsewhere() {
-                    self.give_up(&rejection.pod, actions);
+                if rejection.reason.is_for_other_instance() {
+                    self.relinquish(&rejection.pod, actions);
                 }
                 actions.push(Action::Report(rejection.into()));
             }
@@ -44,10 +44,10 @@ impl Table {
     }
 
     /// Ends the pod's endpoint, if there is one: another instance needs its address now, and nobody else may have its key.
-    fn give_up(&mut self, pod: &str, actions: &mut Vec<Action>) {
+    fn relinquish(&mut self, pod: &str, actions: &mut Vec<Action>) {
         let Ok(pod) = PodUid::new(pod) else { return };
-        self.waiting.forget(&pod);
-        if let Some(key) = self.entries.get(&pod).map(|entry| Key::of(entry.newest())) {
+        self.parked.remove(&pod);
+        if let Some(key) = self.entries.get(&pod).map(|entry| EndpointKey::from_spec(entry.newest())) {
             self.remove(&key, actions);
         }
     }

@@ -4,58 +4,58 @@ use std::collections::{BTreeMap, HashMap};
 
 use nova_proto::ids::PodUid;
 
-use crate::control::order::Key;
+use crate::control::order::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
 #[derive(Default)]
-pub(super) struct Waiting {
-    orders: HashMap<PodUid, Refused>,
+pub(super) struct ParkedSpecs {
+    specs: HashMap<PodUid, ParkedSpec>,
     /// Who waits behind whom, in the order they came.
-    behind: BTreeMap<Place, PodUid>,
-    places: u64,
+    by_owner: BTreeMap<QueuePosition, PodUid>,
+    sequence: u64,
 }
 
 /// The owner, and a number that grows.
-type Place = (PodUid, u64);
+type QueuePosition = (PodUid, u64);
 
-struct Refused {
-    order: EndpointSpec,
-    place: Place,
+struct ParkedSpec {
+    spec: EndpointSpec,
+    position: QueuePosition,
 }
 
-impl Waiting {
+impl ParkedSpecs {
     /// The order waits until `owner` owns less.
-    pub(super) fn put(&mut self, order: EndpointSpec, owner: PodUid) {
-        let pod = order.pod_uid.clone();
-        self.forget(&pod);
-        self.places += 1;
-        let place = (owner, self.places);
-        self.behind.insert(place.clone(), pod.clone());
-        self.orders.insert(pod, Refused { order, place });
+    pub(super) fn insert(&mut self, spec: EndpointSpec, owner: PodUid) {
+        let pod = spec.pod_uid.clone();
+        self.remove(&pod);
+        self.sequence += 1;
+        let position = (owner, self.sequence);
+        self.by_owner.insert(position.clone(), pod.clone());
+        self.specs.insert(pod, ParkedSpec { spec, position });
     }
 
-    pub(super) fn forget(&mut self, pod: &PodUid) -> Option<EndpointSpec> {
-        let refused = self.orders.remove(pod)?;
-        self.behind.remove(&refused.place);
-        Some(refused.order)
+    pub(super) fn remove(&mut self, pod: &PodUid) -> Option<EndpointSpec> {
+        let parked = self.specs.remove(pod)?;
+        self.by_owner.remove(&parked.position);
+        Some(parked.spec)
     }
 
     /// Forgets the order of a pod unless it is newer than `key`.
-    pub(super) fn forget_up_to(&mut self, key: &Key) {
-        if self.orders.get(&key.pod).is_some_and(|refused| refused.order.generation <= key.generation) {
-            self.forget(&key.pod);
+    pub(super) fn remove_up_to(&mut self, key: &EndpointKey) {
+        if self.specs.get(&key.pod).is_some_and(|parked| parked.spec.generation <= key.generation) {
+            self.remove(&key.pod);
         }
     }
 
     pub(super) fn clear(&mut self) {
-        self.orders.clear();
-        self.behind.clear();
+        self.specs.clear();
+        self.by_owner.clear();
     }
 
     /// Takes all that wait behind `owner`.
     pub(super) fn take_behind(&mut self, owner: &PodUid) -> Vec<EndpointSpec> {
-        let places = (owner.clone(), 0)..=(owner.clone(), u64::MAX);
-        let pods: Vec<_> = self.behind.range(places).map(|(_, pod)| pod.clone()).collect();
-        pods.iter().filter_map(|pod| self.forget(pod)).collect()
+        let range = (owner.clone(), 0)..=(owner.clone(), u64::MAX);
+        let pods: Vec<_> = self.by_owner.range(range).map(|(_, pod)| pod.clone()).collect();
+        pods.iter().filter_map(|pod| self.remove(pod)).collect()
     }
 }

@@ -11,98 +11,98 @@ use super::unescape::{self, Unescaped};
 
 /// So many first bytes of a secret are not held, at most a quarter of it: pieces end in so few by chance, and whoever
 /// waits for that piece would wait for ever.
-const FREE: usize = 4;
+const MAX_RELEASED_PREFIX: usize = 4;
 /// Most bytes that one escaped letter takes: `\\u0041`.
-const ESCAPED: usize = 8;
+const MAX_ESCAPED_CHAR_LEN: usize = 8;
 
 /// The body contains the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the body says the credential of its request")]
-pub struct Said;
+pub struct EchoError;
 
 /// The search of one body.
-pub struct Search {
-    sent: Arc<Secret>,
+pub struct EchoScanner {
+    secret: Arc<Secret>,
     /// The last bytes that came, as many as a spelling whose end is missing may have.
-    last: Zeroizing<Vec<u8>>,
+    window: Zeroizing<Vec<u8>>,
     /// How many bytes at the end of `last` were not passed on yet.
-    held: usize,
+    withheld: usize,
 }
 
-impl Search {
+impl EchoScanner {
     /// For the body of the answer to a request with the secret `sent`.
     #[must_use]
-    pub fn of(sent: Arc<Secret>) -> Self {
-        Self { sent, last: Zeroizing::default(), held: 0 }
+    pub fn new(secret: Arc<Secret>) -> Self {
+        Self { secret, window: Zeroizing::default(), withheld: 0 }
     }
 
     /// Whether trailers contain the secret.
     #[must_use]
-    pub fn is_said_by(&self, trailers: &HeaderMap) -> bool {
-        self.sent.is_said_by(trailers)
+    pub fn appears_in_headers(&self, trailers: &HeaderMap) -> bool {
+        self.secret.appears_in_headers(trailers)
     }
 
     /// Whether bytes are held until more has come.
     #[must_use]
-    pub fn holds(&self) -> bool {
-        self.held > 0
+    pub fn is_withholding(&self) -> bool {
+        self.withheld > 0
     }
 
     /// The bytes that may be passed on now that `piece` has come. If it is the last one, nothing is held.
     ///
     /// # Errors
     /// When the secret is in `piece`, or ends in it.
-    pub fn pass(&mut self, piece: &Bytes, is_last: bool) -> Result<Bytes, Said> {
-        self.last.extend_from_slice(piece);
-        if self.sent.is_in(&self.last) {
-            self.held = 0;
-            return Err(Said);
+    pub fn scan(&mut self, chunk: &Bytes, is_last: bool) -> Result<Bytes, EchoError> {
+        self.window.extend_from_slice(chunk);
+        if self.secret.appears_in(&self.window) {
+            self.withheld = 0;
+            return Err(EchoError);
         }
-        let waited = self.held;
-        self.held = if is_last { 0 } else { self.sent.begun(&self.last).min(waited + piece.len()) };
-        let end = self.last.len() - self.held;
-        let passed = if waited == 0 {
-            piece.slice(..piece.len() - self.held)
+        let previously_withheld = self.withheld;
+        self.withheld = if is_last { 0 } else { self.secret.partial_match_len(&self.window).min(previously_withheld + chunk.len()) };
+        let end = self.window.len() - self.withheld;
+        let output = if previously_withheld == 0 {
+            chunk.slice(..chunk.len() - self.withheld)
         } else {
-            Bytes::copy_from_slice(&self.last[self.last.len() - waited - piece.len()..end])
+            Bytes::copy_from_slice(&self.window[self.window.len() - previously_withheld - chunk.len()..end])
         };
-        let kept = self.sent.most_begun().max(self.held);
-        let forgotten = self.last.len().saturating_sub(kept);
-        self.last.drain(..forgotten);
-        Ok(passed)
+        let retain = self.secret.max_partial_match_len().max(self.withheld);
+        let discard = self.window.len().saturating_sub(retain);
+        self.window.drain(..discard);
+        Ok(output)
     }
 
     /// The bytes that were held, when nothing follows any more.
-    pub fn rest(&mut self) -> Bytes {
-        let rest = Bytes::copy_from_slice(&self.last[self.last.len() - self.held..]);
-        self.held = 0;
-        rest
+    pub fn finish(&mut self) -> Bytes {
+        let remaining = Bytes::copy_from_slice(&self.window[self.window.len() - self.withheld..]);
+        self.withheld = 0;
+        remaining
     }
 }
 
 impl Secret {
     /// How many bytes at the end of `text` may be the begin of a spelling.
-    fn begun(&self, text: &[u8]) -> usize {
-        let from = text.len().saturating_sub(self.most_begun());
-        let end = &text[from..];
-        let plain = self.begin(end);
-        let escaped = Unescaped::traced(end).filter_map(|inner| self.begin(inner.bytes()).map(|at| inner.begin(at)));
-        plain.into_iter().chain(escaped).min().map_or(0, |at| end.len() - at)
+    fn partial_match_len(&self, text: &[u8]) -> usize {
+        let from = text.len().saturating_sub(self.max_partial_match_len());
+        let tail = &text[from..];
+        let plain = self.partial_match_start(tail);
+        let escaped = Unescaped::layers_with_offsets(tail).filter_map(|inner| self.partial_match_start(inner.bytes()).map(|offset| inner.source_offset(offset)));
+        plain.into_iter().chain(escaped).min().map_or(0, |offset| tail.len() - offset)
     }
 
     /// Where a spelling begins that `text` ends in the middle of.
-    fn begin(&self, text: &[u8]) -> Option<usize> {
-        let begins = self.spellings.iter().filter_map(|spelling| {
-            let free = FREE.min(spelling.len() / 4);
-            let from = text.len().saturating_sub(spelling.len() - 1);
-            let mut starts = memchr::memchr_iter(spelling[0], &text[from..]).map(|at| from + at);
-            starts.find(|at| text.len() - *at > free && spelling.starts_with(&text[*at..]))
+    fn partial_match_start(&self, text: &[u8]) -> Option<usize> {
+        let offsets = self.encodings.iter().filter_map(|encoding| {
+            let released = MAX_RELEASED_PREFIX.min(encoding.len() / 4);
+            let from = text.len().saturating_sub(encoding.len() - 1);
+            let mut starts = memchr::memchr_iter(encoding[0], &text[from..]).map(|offset| from + offset);
+            starts.find(|offset| text.len() - *offset > released && encoding.starts_with(&text[*offset..]))
         });
-        begins.min()
+        offsets.min()
     }
 
     /// The longest text that may be the begin of a spelling.
-    fn most_begun(&self) -> usize {
-        self.longest() * ESCAPED + unescape::LONGEST
+    fn max_partial_match_len(&self) -> usize {
+        self.max_len() * MAX_ESCAPED_CHAR_LEN + unescape::MAX_ESCAPE_LEN
     }
 }

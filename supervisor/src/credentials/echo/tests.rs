@@ -2,13 +2,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::HeaderValue;
-use nova_engine::data::Places;
+use nova_engine::data::InjectionPoints;
 use proptest::prelude::*;
 
 use super::*;
 
-fn sent(file: &str, form: &CredentialForm) -> Option<Secret> {
-    Credential::parse("key", file.as_bytes()).expect("a value").sent_as(form)
+fn secret_for(file: &str, form: &CredentialForm) -> Option<Secret> {
+    Credential::parse("key", file.as_bytes()).expect("a value").injected_secret(form)
 }
 
 fn query() -> CredentialForm {
@@ -19,32 +19,32 @@ fn header() -> CredentialForm {
     CredentialForm::Header { header: "x-api-key".to_owned() }
 }
 
-fn says(file: &str, form: &CredentialForm, text: &str) -> bool {
-    let fields = HeaderMap::from_iter([
+fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
+    let headers = HeaderMap::from_iter([
         (http::header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
         (http::header::LOCATION, HeaderValue::from_str(text).expect("a field")),
     ]);
-    let found = sent(file, form).is_some_and(|sent| sent.is_said_by(&fields));
-    assert_eq!(found, in_pieces(file, form, text.as_bytes(), 1).is_err(), "{text}: byte by byte");
+    let found = secret_for(file, form).is_some_and(|secret| secret.appears_in_headers(&headers));
+    assert_eq!(found, scan_chunked(file, form, text.as_bytes(), 1).is_err(), "{text}: byte by byte");
     found
 }
 
 /// What passes of a body that comes in pieces of this length.
-fn in_pieces(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
-    let Some(sent) = sent(file, form) else { return Ok(body.to_vec()) };
-    let (mut search, mut passed) = (Search::of(Arc::new(sent)), Vec::new());
-    for piece in body.chunks(length) {
-        match search.pass(&Bytes::copy_from_slice(piece), false) {
-            Ok(piece) => passed.extend_from_slice(&piece),
-            Err(Said) => return Err(passed),
+fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
+    let Some(secret) = secret_for(file, form) else { return Ok(body.to_vec()) };
+    let (mut scanner, mut output) = (EchoScanner::new(Arc::new(secret)), Vec::new());
+    for chunk in body.chunks(length) {
+        match scanner.scan(&Bytes::copy_from_slice(chunk), false) {
+            Ok(chunk) => output.extend_from_slice(&chunk),
+            Err(EchoError) => return Err(output),
         }
     }
-    passed.extend_from_slice(&search.rest());
-    Ok(passed)
+    output.extend_from_slice(&scanner.finish());
+    Ok(output)
 }
 
 #[test]
-fn a_value_is_found_in_every_spelling_in_which_an_answer_may_say_it() {
+fn detects_every_encoding() {
     let value = "s3cr3t & \"m/re\"";
     for text in [
         "s3cr3t & \"m/re\"",
@@ -69,14 +69,14 @@ fn a_value_is_found_in_every_spelling_in_which_an_answer_may_say_it() {
         "733363723374202620226d2f726522",
         "733363723374202620226D2F726522",
     ] {
-        for form in [query(), CredentialForm::Bearer, CredentialForm::Placeholder(Places::default())] {
-            assert!(says(value, &form, text), "{text}");
+        for form in [query(), CredentialForm::Bearer, CredentialForm::Placeholder(InjectionPoints::default())] {
+            assert!(is_detected(value, &form, text), "{text}");
         }
     }
 }
 
 #[test]
-fn a_password_is_found_alone_and_in_whatever_basic_credentials_it_stands() {
+fn detects_basic_password() {
     for text in [
         "Basic dXNlcjpwYXNzd29yZD4/",
         "Basic dXNlcjpwYXNzd29yZD4_",
@@ -85,15 +85,15 @@ fn a_password_is_found_alone_and_in_whatever_basic_credentials_it_stands() {
         r#"{"user": "user", "password": "password>?"}"#,
         r#"{"password": "password\u003e?"}"#,
     ] {
-        assert!(says("user:password>?", &CredentialForm::Basic, text), "{text}");
+        assert!(is_detected("user:password>?", &CredentialForm::Basic, text), "{text}");
     }
-    assert!(says("user:short", &CredentialForm::Basic, "Basic dXNlcjpzaG9ydA=="), "with the name it is long enough");
-    assert!(!says("user:password>?", &CredentialForm::Basic, r#"{"user": "user"}"#), "who calls is no secret");
-    assert!(says("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
+    assert!(is_detected("user:short", &CredentialForm::Basic, "Basic dXNlcjpzaG9ydA=="), "with the name it is long enough");
+    assert!(!is_detected("user:password>?", &CredentialForm::Basic, r#"{"user": "user"}"#), "who calls is no secret");
+    assert!(is_detected("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
 }
 
 #[test]
-fn a_key_that_is_a_user_name_or_has_a_name_itself_is_found_alone() {
+fn detects_key_without_fixed_parts() {
     for (value, form) in [
         ("a1b2c3d4e5f6:", CredentialForm::Basic),
         ("a1b2c3d4e5f6:X", CredentialForm::Basic),
@@ -103,54 +103,54 @@ fn a_key_that_is_a_user_name_or_has_a_name_itself_is_found_alone() {
         ("Token token=\"a1b2c3d4e5f6\"", header()),
         ("key=a1b2c3d4e5f6", header()),
     ] {
-        assert!(says(value, &form, "the key a1b2c3d4e5f6 is known"), "{value}");
-        assert!(!says(value, &form, "api_token, x-oauth-basic, Token token="), "{value}: what everybody sends");
+        assert!(is_detected(value, &form, "the key a1b2c3d4e5f6 is known"), "{value}");
+        assert!(!is_detected(value, &form, "api_token, x-oauth-basic, Token token="), "{value}: what everybody sends");
     }
 }
 
 #[test]
-fn what_was_not_sent_or_is_too_short_to_be_told_from_chance_passes() {
+fn ignores_unsent_and_short_values() {
     for field in ["s3cr3t", "another value", "", "%", "100%", "a\\", "&amp", "%zz\\u12&#;"] {
-        assert!(!says("s3cr3t & more", &query(), field), "{field}");
+        assert!(!is_detected("s3cr3t & more", &query(), field), "{field}");
     }
-    assert!(!says("short", &query(), "in short"));
+    assert!(!is_detected("short", &query(), "in short"));
     let keys =
         r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI", "session_token": "sess-99ab17"}"#;
     let signed = CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() };
-    assert!(says(keys, &signed, "token sess-99ab17"));
-    assert!(!says(keys, &signed, "Credential=AKIDEXAMPLE/20150830"), "which key it is, is no secret");
-    let lasting = r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI"}"#;
-    assert!(sent(lasting, &signed).is_none(), "a signature says nothing of its key");
+    assert!(is_detected(keys, &signed, "token sess-99ab17"));
+    assert!(!is_detected(keys, &signed, "Credential=AKIDEXAMPLE/20150830"), "which key it is, is no secret");
+    let long_term = r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtn/FEMI"}"#;
+    assert!(secret_for(long_term, &signed).is_none(), "a signature says nothing of its key");
 }
 
 #[test]
-fn of_a_body_that_says_it_at_most_the_first_letters_pass_and_nothing_waits_for_long() {
+fn releases_only_short_prefix() {
     let body = br#"{"headers": {"Authorization": "Bearer sk_live_0123456789"}}"#;
     for length in 1..body.len() {
-        let passed = in_pieces("sk_live_0123456789", &CredentialForm::Bearer, body, length).expect_err("it is said");
-        let passed = String::from_utf8(passed).expect("text");
-        assert!(!passed.contains("sk_li"), "{length}: {passed}");
+        let output = scan_chunked("sk_live_0123456789", &CredentialForm::Bearer, body, length).expect_err("it is said");
+        let output = String::from_utf8(output).expect("text");
+        assert!(!output.contains("sk_li"), "{length}: {output}");
     }
-    let mut search = Search::of(Arc::new(sent("sk_live_0123456789", &CredentialForm::Bearer).expect("long")));
-    for piece in ["event: s\n\n", "ends in s", "sk_l", " and goes on"] {
-        assert_eq!(search.pass(&Bytes::from(piece), false), Ok(Bytes::from(piece)), "nobody waits for it");
+    let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).expect("long")));
+    for chunk in ["event: s\n\n", "ends in s", "sk_l", " and goes on"] {
+        assert_eq!(scanner.scan(&Bytes::from(chunk), false), Ok(Bytes::from(chunk)), "nobody waits for it");
     }
-    assert_eq!(search.pass(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
-    assert!(search.holds());
-    assert_eq!(search.pass(&Bytes::from("2 is another one"), false), Ok(Bytes::from("sk_live_012 is another one")));
-    assert_eq!(search.rest(), Bytes::new());
+    assert_eq!(scanner.scan(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
+    assert!(scanner.is_withholding());
+    assert_eq!(scanner.scan(&Bytes::from("2 is another one"), false), Ok(Bytes::from("sk_live_012 is another one")));
+    assert_eq!(scanner.finish(), Bytes::new());
 }
 
 /// Every letter escaped in one of the ways of JSON, URLs and pages, or not at all.
-fn escaped(value: &str, ways: &[u8]) -> String {
-    let letters = value.chars().zip(ways.iter().cycle());
-    letters
-        .map(|(letter, way)| match way {
-            0 => format!("%{:02x}", u32::from(letter)),
-            1 => format!("\\u{:04X}", u32::from(letter)),
-            2 => format!("&#{};", u32::from(letter)),
-            3 => format!("\\x{:02x}", u32::from(letter)),
-            _ => letter.to_string(),
+fn escape(value: &str, styles: &[u8]) -> String {
+    let chars = value.chars().zip(styles.iter().cycle());
+    chars
+        .map(|(c, style)| match style {
+            0 => format!("%{:02x}", u32::from(c)),
+            1 => format!("\\u{:04X}", u32::from(c)),
+            2 => format!("&#{};", u32::from(c)),
+            3 => format!("\\x{:02x}", u32::from(c)),
+            _ => c.to_string(),
         })
         .collect()
 }
@@ -159,20 +159,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn fuzz_smoke_however_it_is_escaped_and_cut_it_does_not_pass(
-        value in "[a-zA-Z0-9/+=_.:-]{8,40}", ways in prop::collection::vec(0..9u8, 1..40), length in 1..50usize,
-        before in "[a-z \"{:]{0,20}",
+    fn fuzz_smoke_detects_escaped_secret(
+        value in "[a-zA-Z0-9/+=_.:-]{8,40}", styles in prop::collection::vec(0..9u8, 1..40), length in 1..50usize,
+        prefix in "[a-z \"{:]{0,20}",
     ) {
-        let body = format!("{before}{}\"}}", escaped(&value, &ways));
-        let passed = in_pieces(&value, &CredentialForm::Bearer, body.as_bytes(), length);
-        prop_assert!(passed.is_err(), "{body}");
+        let body = format!("{prefix}{}\"}}", escape(&value, &styles));
+        let output = scan_chunked(&value, &CredentialForm::Bearer, body.as_bytes(), length);
+        prop_assert!(output.is_err(), "{body}");
     }
 
     #[test]
-    fn fuzz_smoke_what_does_not_say_it_passes_as_it_is(
+    fn fuzz_smoke_forwards_clean_body(
         body in prop::collection::vec(prop::sample::select(b"abc%2\\u0061&#;+/=".to_vec()), 0..300), length in 1..50usize,
     ) {
-        let passed = in_pieces("abcabc-%-cba", &CredentialForm::Bearer, &body, length);
-        prop_assert_eq!(passed, Ok(body));
+        let output = scan_chunked("abcabc-%-cba", &CredentialForm::Bearer, &body, length);
+        prop_assert_eq!(output, Ok(body));
     }
 }

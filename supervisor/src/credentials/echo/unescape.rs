@@ -3,27 +3,27 @@
 use zeroize::Zeroizing;
 
 /// Most layers of escapes that are removed. JSON in a string of JSON has two.
-const DEPTH: usize = 3;
+const MAX_DEPTH: usize = 3;
 /// Longest escape: `&#x00000041;`.
-pub(super) const LONGEST: usize = 12;
+pub(super) const MAX_ESCAPE_LEN: usize = 12;
 
 /// A text with one layer of escapes less.
 pub(super) struct Unescaped {
     bytes: Zeroizing<Vec<u8>>,
     /// Where each byte began in the original text, if that is wanted.
-    begins: Option<Vec<usize>>,
+    offsets: Option<Vec<usize>>,
 }
 
 impl Unescaped {
     /// The text with one layer less, with two, and so on, as long as there are any.
-    pub(super) fn of(text: &[u8]) -> impl Iterator<Item = Self> {
-        std::iter::successors(Self::from(text, None), |outer| Self::from(&outer.bytes, None)).take(DEPTH)
+    pub(super) fn layers(text: &[u8]) -> impl Iterator<Item = Self> {
+        std::iter::successors(Self::decode(text, None), |outer| Self::decode(&outer.bytes, None)).take(MAX_DEPTH)
     }
 
     /// As [`Unescaped::of`], but each text knows where its bytes began in the original.
-    pub(super) fn traced(text: &[u8]) -> impl Iterator<Item = Self> {
-        let first = Self::from(text, Some(&|at| at));
-        std::iter::successors(first, |outer| Self::from(&outer.bytes, Some(&|at| outer.begin(at)))).take(DEPTH)
+    pub(super) fn layers_with_offsets(text: &[u8]) -> impl Iterator<Item = Self> {
+        let first = Self::decode(text, Some(&|pos| pos));
+        std::iter::successors(first, |outer| Self::decode(&outer.bytes, Some(&|pos| outer.source_offset(pos)))).take(MAX_DEPTH)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -31,83 +31,83 @@ impl Unescaped {
     }
 
     /// Where the byte at `at` began in the original text.
-    pub(super) fn begin(&self, at: usize) -> usize {
-        self.begins.as_ref().and_then(|begins| begins.get(at)).copied().unwrap_or_default()
+    pub(super) fn source_offset(&self, pos: usize) -> usize {
+        self.offsets.as_ref().and_then(|offsets| offsets.get(pos)).copied().unwrap_or_default()
     }
 
     /// `None`: the text has no escapes. An escape that is not whole at the end of the text is left out.
-    fn from(text: &[u8], begin: Option<&dyn Fn(usize) -> usize>) -> Option<Self> {
+    fn decode(text: &[u8], source_offset: Option<&dyn Fn(usize) -> usize>) -> Option<Self> {
         memchr::memchr3(b'%', b'\\', b'&', text)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
-        let (mut begins, mut is_other, mut at) = (begin.map(|_| Vec::with_capacity(text.len())), false, 0);
-        let mut note = |range: std::ops::Range<usize>| {
-            if let Some((begins, begin)) = begins.as_mut().zip(begin) {
-                begins.extend(range.map(begin));
+        let (mut offsets, mut changed, mut pos) = (source_offset.map(|_| Vec::with_capacity(text.len())), false, 0);
+        let mut record_offsets = |range: std::ops::Range<usize>| {
+            if let Some((offsets, source_offset)) = offsets.as_mut().zip(source_offset) {
+                offsets.extend(range.map(source_offset));
             }
         };
-        while let Some(rest) = text.get(at..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = text.get(pos..).filter(|rest| !rest.is_empty()) {
             let plain = memchr::memchr3(b'%', b'\\', b'&', rest).unwrap_or(rest.len());
             bytes.extend_from_slice(&rest[..plain]);
-            note(at..at + plain);
-            at += plain;
-            let Some(escape) = text.get(at..).filter(|rest| !rest.is_empty()) else { break };
-            let (meant, length) = match read(escape) {
-                Escape::Is(meant, length) => (meant, length),
-                Escape::Not => (char::from(escape[0]), 1),
-                Escape::Unfinished => break,
+            record_offsets(pos..pos + plain);
+            pos += plain;
+            let Some(escape) = text.get(pos..).filter(|rest| !rest.is_empty()) else { break };
+            let (decoded, length) = match parse_escape(escape) {
+                Escape::Complete(decoded, length) => (decoded, length),
+                Escape::Literal => (char::from(escape[0]), 1),
+                Escape::Incomplete => break,
             };
-            is_other |= length > 1;
+            changed |= length > 1;
             let mut utf8 = [0; 4];
             // `%` escapes a single byte; the other escapes name a character.
-            let meant = if escape[0] == b'%' {
-                utf8[0] = u8::try_from(u32::from(meant)).unwrap_or_default();
+            let decoded = if escape[0] == b'%' {
+                utf8[0] = u8::try_from(u32::from(decoded)).unwrap_or_default();
                 &utf8[..1]
             } else {
-                meant.encode_utf8(&mut utf8).as_bytes()
+                decoded.encode_utf8(&mut utf8).as_bytes()
             };
-            bytes.extend_from_slice(meant);
-            meant.iter().for_each(|_| note(at..at + 1));
-            at += length;
+            bytes.extend_from_slice(decoded);
+            decoded.iter().for_each(|_| record_offsets(pos..pos + 1));
+            pos += length;
         }
-        is_other.then_some(Self { bytes, begins })
+        changed.then_some(Self { bytes, offsets })
     }
 }
 
 enum Escape {
     /// An escape of this many bytes, for this character.
-    Is(char, usize),
-    Not,
+    Complete(char, usize),
+    Literal,
     /// More bytes may make it an escape.
-    Unfinished,
+    Incomplete,
 }
 
-fn read(text: &[u8]) -> Escape {
+fn parse_escape(text: &[u8]) -> Escape {
     match text {
-        [b'%', rest @ ..] => in_hex(rest, 2, 1),
-        [b'\\', b'u', rest @ ..] => in_hex(rest, 4, 2),
-        [b'\\', b'x', rest @ ..] => in_hex(rest, 2, 2),
-        [b'\\', letter, ..] => Escape::Is(control(*letter), 2),
-        [b'&', rest @ ..] => entity(rest),
-        _ => Escape::Unfinished,
+        [b'%', rest @ ..] => parse_hex(rest, 2, 1),
+        [b'\\', b'u', rest @ ..] => parse_hex(rest, 4, 2),
+        [b'\\', b'x', rest @ ..] => parse_hex(rest, 2, 2),
+        [b'\\', letter, ..] => Escape::Complete(unescape_char(*letter), 2),
+        [b'&', rest @ ..] => parse_entity(rest),
+        _ => Escape::Incomplete,
     }
 }
 
-fn in_hex(rest: &[u8], digits: usize, before: usize) -> Escape {
-    let said = &rest[..rest.len().min(digits)];
-    match number(said, 16) {
-        None if !said.is_empty() => Escape::Not,
-        Some(meant) if said.len() == digits => Escape::Is(meant, before + digits),
-        _ => Escape::Unfinished,
+fn parse_hex(rest: &[u8], digits: usize, prefix_len: usize) -> Escape {
+    let available = &rest[..rest.len().min(digits)];
+    match parse_code_point(available, 16) {
+        None if !available.is_empty() => Escape::Literal,
+        Some(decoded) if available.len() == digits => Escape::Complete(decoded, prefix_len + digits),
+        _ => Escape::Incomplete,
     }
 }
 
-fn number(digits: &[u8], radix: u32) -> Option<char> {
-    let digits = std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|one| one.is_ascii_hexdigit()))?;
+fn parse_code_point(digits: &[u8], radix: u32) -> Option<char> {
+    let digits = std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     // Half of a surrogate pair becomes a character that no secret is searched by.
     u32::from_str_radix(digits, radix).ok().map(|code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER))
 }
 
-fn control(letter: u8) -> char {
+fn unescape_char(letter: u8) -> char {
     match letter {
         b'n' => '\n',
         b'r' => '\r',
@@ -118,21 +118,21 @@ fn control(letter: u8) -> char {
     }
 }
 
-fn entity(rest: &[u8]) -> Escape {
-    let Some(end) = rest.iter().take(LONGEST - 1).position(|byte| *byte == b';') else {
-        let may_go_on =
-            rest.len() < LONGEST - 1 && rest.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'#');
-        return if may_go_on { Escape::Unfinished } else { Escape::Not };
+fn parse_entity(rest: &[u8]) -> Escape {
+    let Some(end) = rest.iter().take(MAX_ESCAPE_LEN - 1).position(|byte| *byte == b';') else {
+        let is_prefix =
+            rest.len() < MAX_ESCAPE_LEN - 1 && rest.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'#');
+        return if is_prefix { Escape::Incomplete } else { Escape::Literal };
     };
-    let meant = match &rest[..end] {
+    let decoded = match &rest[..end] {
         b"amp" => Some('&'),
         b"lt" => Some('<'),
         b"gt" => Some('>'),
         b"quot" => Some('"'),
         b"apos" => Some('\''),
-        [b'#', b'x' | b'X', digits @ ..] => number(digits, 16),
-        [b'#', digits @ ..] => number(digits, 10),
+        [b'#', b'x' | b'X', digits @ ..] => parse_code_point(digits, 16),
+        [b'#', digits @ ..] => parse_code_point(digits, 10),
         _ => None,
     };
-    meant.map_or(Escape::Not, |meant| Escape::Is(meant, end + 2))
+    decoded.map_or(Escape::Literal, |decoded| Escape::Complete(decoded, end + 2))
 }

@@ -17,23 +17,23 @@ use http::{HeaderName, HeaderValue, Uri, header};
 use nova_engine::data::{BodyKind, CredentialForm};
 use zeroize::Zeroizing;
 
-use super::fault::Fault;
-use super::sigv4::{self, ChunkSigner, Payload};
+use super::fault::InjectionError;
+use super::sigv4::{self, ChunkSigner, PayloadHash};
 use super::{Credential, fill, placeholder};
-use crate::protocol::headers::remove_spellings;
+use crate::protocol::headers::remove_all_spellings;
 
 /// Bytes that replacing placeholders may add to a body. That memory is allocated at once, without the client sending it.
-const BODY_GROWTH_MAX: usize = 1024 * 1024;
+const MAX_BODY_GROWTH: usize = 1024 * 1024;
 /// Longest head, in bytes, after its placeholders were replaced.
-const HEAD_MAX: usize = 72 * 1024;
+const MAX_HEAD_LEN: usize = 72 * 1024;
 /// Longest target that `http` can hold.
-const TARGET_MAX: usize = 65_534;
+const MAX_TARGET_LEN: usize = 65_534;
 
 /// One credential, its form, and the moment of its use.
 #[derive(Clone, Copy)]
 pub struct Injection<'a> {
     /// The credential.
-    pub held: &'a Credential,
+    pub credential: &'a Credential,
     /// How it is injected.
     pub form: &'a CredentialForm,
     /// The time of a signature.
@@ -42,42 +42,42 @@ pub struct Injection<'a> {
 
 /// What is to be done with the body before the request can go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Body {
+pub enum BodyAction {
     /// Nothing.
     Pass,
     /// Stream it through [`Injection::chunk_signer`].
     SignChunks,
     /// Read it whole, then [`Injection::fill`] it.
-    Fill(BodyKind),
+    Substitute(BodyKind),
     /// Read it whole, then [`Injection::sign`] it.
     Sign,
 }
 
-impl Body {
+impl BodyAction {
     /// Whether the request is sent only after its whole body was read.
     #[must_use]
-    pub fn is_read_first(self) -> bool {
-        matches!(self, Self::Fill(_) | Self::Sign)
+    pub fn requires_buffering(self) -> bool {
+        matches!(self, Self::Substitute(_) | Self::Sign)
     }
 }
 
 impl Injection<'_> {
     /// Whether the value is what the form needs, and the form is one that a policy may declare.
     #[must_use]
-    pub fn fits(held: &Credential, form: &CredentialForm) -> bool {
+    pub fn is_compatible(credential: &Credential, form: &CredentialForm) -> bool {
         let is_header =
-            |name: &String| CredentialForm::may_be_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
-        let text = held.value.text();
+            |name: &String| CredentialForm::is_allowed_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
+        let text = credential.value.text();
         // Servers read other bytes in a header field in more than one way.
-        let is_plain = text.is_some_and(|text| text.iter().all(|byte| (b' '..=b'~').contains(byte)));
+        let is_printable = text.is_some_and(|text| text.iter().all(|byte| (b' '..=b'~').contains(byte)));
         match form {
-            CredentialForm::Header { header } => is_header(header) && is_plain,
-            CredentialForm::Bearer => is_plain,
+            CredentialForm::Header { header } => is_header(header) && is_printable,
+            CredentialForm::Bearer => is_printable,
             CredentialForm::Query { .. } => text.is_some(),
             CredentialForm::Basic => text.is_some_and(|text| text.contains(&b':')),
-            CredentialForm::Sigv4 { .. } => held.value.keys().is_some(),
-            CredentialForm::Placeholder(places) => {
-                places.header.iter().all(is_header) && (is_plain || places.header.is_none() && text.is_some())
+            CredentialForm::Sigv4 { .. } => credential.value.keys().is_some(),
+            CredentialForm::Placeholder(points) => {
+                points.header.iter().all(is_header) && (is_printable || points.header.is_none() && text.is_some())
             }
         }
     }
@@ -86,24 +86,24 @@ impl Injection<'_> {
     ///
     /// # Errors
     /// Why the request must not go.
-    pub fn into_head(&self, head: &mut Parts) -> Result<Body, Fault> {
-        if !Self::fits(self.held, self.form) {
-            return Err(Fault::Form);
+    pub fn apply(&self, head: &mut Parts) -> Result<BodyAction, InjectionError> {
+        if !Self::is_compatible(self.credential, self.form) {
+            return Err(InjectionError::Form);
         }
-        let text = self.held.value.text().unwrap_or_default();
+        let text = self.credential.value.text().unwrap_or_default();
         match self.form {
             CredentialForm::Header { header } => {
-                let name = HeaderName::from_bytes(header.as_bytes()).map_err(|_| Fault::Form)?;
-                replace_field(head, name, || fill::secret_value(b"", text))
+                let name = HeaderName::from_bytes(header.as_bytes()).map_err(|_| InjectionError::Form)?;
+                replace_header(head, name, || fill::secret_header(b"", text))
             }
             CredentialForm::Bearer => {
-                replace_field(head, header::AUTHORIZATION, || fill::secret_value(b"Bearer ", text))
+                replace_header(head, header::AUTHORIZATION, || fill::secret_header(b"Bearer ", text))
             }
-            CredentialForm::Basic => replace_field(head, header::AUTHORIZATION, || {
-                fill::secret_value(b"Basic ", Zeroizing::new(STANDARD.encode(text)).as_bytes())
+            CredentialForm::Basic => replace_header(head, header::AUTHORIZATION, || {
+                fill::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(text)).as_bytes())
             }),
             CredentialForm::Query { parameter } => replace_parameter(head, parameter, text),
-            CredentialForm::Placeholder(places) => places::fill(head, places, self.held.name(), text),
+            CredentialForm::Placeholder(points) => places::substitute_head(head, points, self.credential.name(), text),
             CredentialForm::Sigv4 { service, .. } => self.prepare_signature(head, service),
         }
     }
@@ -112,72 +112,72 @@ impl Injection<'_> {
     ///
     /// # Errors
     /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than `body`.
-    pub fn fill(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>, limit: usize) -> Result<Bytes, Fault> {
-        let value = fill::in_body(kind, self.held.value.text().ok_or(Fault::Form)?);
-        let limit = limit.min(body.len() + BODY_GROWTH_MAX);
-        let filled = placeholder::replaced(&body, self.held.name(), &value, limit).map_err(|_| Fault::BodySize)?;
-        let filled = filled.map_or_else(|| Bytes::from(body), Bytes::from_owner);
-        set_length(head, filled.len());
-        Ok(filled)
+    pub fn substitute_body(&self, head: &mut Parts, kind: BodyKind, body: Vec<u8>, limit: usize) -> Result<Bytes, InjectionError> {
+        let value = fill::for_body(kind, self.credential.value.text().ok_or(InjectionError::Form)?);
+        let limit = limit.min(body.len() + MAX_BODY_GROWTH);
+        let substituted = placeholder::substitute(&body, self.credential.name(), &value, limit).map_err(|_| InjectionError::BodySize)?;
+        let substituted = substituted.map_or_else(|| Bytes::from(body), Bytes::from_owner);
+        set_length(head, substituted.len());
+        Ok(substituted)
     }
 
     /// Signs the head with a body that was read whole.
     ///
     /// # Errors
     /// When there is nothing to sign with.
-    pub fn sign(&self, head: &mut Parts, body: &[u8]) -> Result<(), Fault> {
+    pub fn sign(&self, head: &mut Parts, body: &[u8]) -> Result<(), InjectionError> {
         set_length(head, body.len());
-        self.signed(head, &Payload::of(body))
+        self.sign_payload(head, &PayloadHash::from_body(body))
     }
 
     /// Creates the signer for the body of a request whose `head` has been signed.
     ///
     /// # Errors
     /// Fails if the credential or the head is not of the `sigv4` form.
-    pub fn chunk_signer(&self, head: &Parts) -> Result<ChunkSigner, Fault> {
-        self.held.value.keys().and_then(|keys| ChunkSigner::new(&head.headers, keys)).ok_or(Fault::Form)
+    pub fn chunk_signer(&self, head: &Parts) -> Result<ChunkSigner, InjectionError> {
+        self.credential.value.keys().and_then(|keys| ChunkSigner::new(&head.headers, keys)).ok_or(InjectionError::Form)
     }
 
-    fn signed(&self, head: &mut Parts, payload: &Payload) -> Result<(), Fault> {
-        let (Some(keys), CredentialForm::Sigv4 { region, service }) = (self.held.value.keys(), self.form) else {
-            return Err(Fault::Form);
+    fn sign_payload(&self, head: &mut Parts, payload: &PayloadHash) -> Result<(), InjectionError> {
+        let (Some(keys), CredentialForm::Sigv4 { region, service }) = (self.credential.value.keys(), self.form) else {
+            return Err(InjectionError::Form);
         };
-        sigv4::sign(head, payload, keys, region, service, self.now).ok_or(Fault::Form)
+        sigv4::sign(head, payload, keys, region, service, self.now).ok_or(InjectionError::Form)
     }
 
-    fn prepare_signature(&self, head: &mut Parts, service: &str) -> Result<Body, Fault> {
-        for name in &sigv4::REPLACED {
-            remove_spellings(&mut head.headers, name);
+    fn prepare_signature(&self, head: &mut Parts, service: &str) -> Result<BodyAction, InjectionError> {
+        for name in &sigv4::REPLACED_HEADERS {
+            remove_all_spellings(&mut head.headers, name);
         }
         if let Some(query) = head.uri.query().and_then(sigv4::without_presignature) {
             let path = head.uri.path().to_owned();
             set_target(head, &[&path, if query.is_empty() { "" } else { "?" }, &query])?;
         }
-        refuse_placeholders(head)?;
-        match sigv4::payload(&head.headers, service)? {
+        reject_placeholders(head)?;
+        match sigv4::payload_hash(&head.headers, service)? {
             Some(payload) => {
-                self.signed(head, &payload)?;
-                Ok(if payload.has_signed_chunks() { Body::SignChunks } else { Body::Pass })
+                self.sign_payload(head, &payload)?;
+                Ok(if payload.has_signed_chunks() { BodyAction::SignChunks } else { BodyAction::Pass })
             }
-            None => Ok(Body::Sign),
+            None => Ok(BodyAction::Sign),
         }
     }
 }
 
 /// Refuses a head with a placeholder that nothing will replace.
-pub(super) fn refuse_placeholders(head: &Parts) -> Result<(), Fault> {
-    if placeholder::is_in_head(head).is_some() { Err(Fault::Placeholder) } else { Ok(()) }
+pub(super) fn reject_placeholders(head: &Parts) -> Result<(), InjectionError> {
+    if placeholder::find_in_head(head).is_some() { Err(InjectionError::Placeholder) } else { Ok(()) }
 }
 
-fn replace_field(
+fn replace_header(
     head: &mut Parts,
     name: HeaderName,
-    value: impl FnOnce() -> Result<HeaderValue, Fault>,
-) -> Result<Body, Fault> {
-    remove_spellings(&mut head.headers, &name);
-    refuse_placeholders(head)?;
+    value: impl FnOnce() -> Result<HeaderValue, InjectionError>,
+) -> Result<BodyAction, InjectionError> {
+    remove_all_spellings(&mut head.headers, &name);
+    reject_placeholders(head)?;
     head.headers.insert(name, value()?);
-    Ok(Body::Pass)
+    Ok(BodyAction::Pass)
 }
 
 /// A body that was read whole has a length, and no trailers. A request without one, such as a GET, needs none.
@@ -188,45 +188,45 @@ fn set_length(head: &mut Parts, length: usize) {
     }
 }
 
-fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<Body, Fault> {
+fn replace_parameter(head: &mut Parts, parameter: &str, text: &[u8]) -> Result<BodyAction, InjectionError> {
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
-    let kept: Vec<&str> =
-        query.split('&').filter(|piece| !piece.is_empty() && !is_parameter(piece, parameter)).collect();
-    let rest = kept.join("&");
-    if placeholder::in_headers(&head.headers).is_some() || holds_placeholder(path) || holds_placeholder(&rest) {
-        return Err(Fault::Placeholder);
+    let other_params: Vec<&str> =
+        query.split('&').filter(|pair| !pair.is_empty() && !is_parameter(pair, parameter)).collect();
+    let rest = other_params.join("&");
+    if placeholder::find_in_headers(&head.headers).is_some() || contains_placeholder(path) || contains_placeholder(&rest) {
+        return Err(InjectionError::Placeholder);
     }
-    let escaped = fill::in_query(text);
-    let escaped = std::str::from_utf8(&escaped).map_err(|_| Fault::Form)?;
-    let and = if rest.is_empty() { "" } else { "&" };
-    set_target(head, &[path, "?", &rest, and, parameter, "=", escaped])?;
-    Ok(Body::Pass)
+    let escaped = fill::for_query(text);
+    let escaped = std::str::from_utf8(&escaped).map_err(|_| InjectionError::Form)?;
+    let separator = if rest.is_empty() { "" } else { "&" };
+    set_target(head, &[path, "?", &rest, separator, parameter, "=", escaped])?;
+    Ok(BodyAction::Pass)
 }
 
-fn is_parameter(piece: &str, parameter: &str) -> bool {
-    let name = piece.split('=').next().unwrap_or_default();
-    placeholder::unescaped(name.as_bytes()) == parameter.as_bytes()
+fn is_parameter(pair: &str, parameter: &str) -> bool {
+    let name = pair.split('=').next().unwrap_or_default();
+    placeholder::percent_decode(name.as_bytes()) == parameter.as_bytes()
 }
 
-fn holds_placeholder(text: &str) -> bool {
+fn contains_placeholder(text: &str) -> bool {
     placeholder::first_name(text.as_bytes()).is_some()
-        || (text.contains('%') && placeholder::first_name(&placeholder::unescaped(text.as_bytes())).is_some())
+        || (text.contains('%') && placeholder::first_name(&placeholder::percent_decode(text.as_bytes())).is_some())
 }
 
 /// Sets the target. It is wiped from memory when the request is dropped, as secret header values are.
-fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), Fault> {
+fn set_target(head: &mut Parts, parts: &[&str]) -> Result<(), InjectionError> {
     let length = parts.iter().map(|part| part.len()).sum();
-    if length > TARGET_MAX {
-        return Err(Fault::HeadSize);
+    if length > MAX_TARGET_LEN {
+        return Err(InjectionError::HeadSize);
     }
     let mut target = Zeroizing::new(Vec::with_capacity(length));
     for part in parts {
         target.extend_from_slice(part.as_bytes());
     }
     let mut uri = std::mem::take(&mut head.uri).into_parts();
-    uri.path_and_query = Some(PathAndQuery::from_maybe_shared(Bytes::from_owner(target)).map_err(|_| Fault::Form)?);
-    head.uri = Uri::from_parts(uri).map_err(|_| Fault::Form)?;
+    uri.path_and_query = Some(PathAndQuery::from_maybe_shared(Bytes::from_owner(target)).map_err(|_| InjectionError::Form)?);
+    head.uri = Uri::from_parts(uri).map_err(|_| InjectionError::Form)?;
     Ok(())
 }
 

@@ -4,141 +4,141 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use nova_engine::data::{BodyKind, Places};
+use nova_engine::data::{BodyKind, InjectionPoints};
 use zeroize::Zeroizing;
 
-use super::{Body, HEAD_MAX, holds_placeholder, is_parameter, set_target};
-use crate::credentials::fault::Fault;
+use super::{BodyAction, MAX_HEAD_LEN, contains_placeholder, is_parameter, set_target};
+use crate::credentials::fault::InjectionError;
 use crate::credentials::{fill as write, placeholder};
 
 /// Replaces the placeholders of `name` by `text`, and says what is to be done with the body.
-pub(super) fn fill(head: &mut Parts, places: &Places, name: &str, text: &[u8]) -> Result<Body, Fault> {
-    let mut room = Room::of(head);
-    let field = places.header.as_ref().and_then(|field| HeaderName::from_bytes(field.as_bytes()).ok());
-    let fields = field.map(|field| (take_field(&mut head.headers, &field), field));
+pub(super) fn substitute_head(head: &mut Parts, points: &InjectionPoints, name: &str, text: &[u8]) -> Result<BodyAction, InjectionError> {
+    let mut budget = GrowthBudget::for_head(head);
+    let header_name = points.header.as_ref().and_then(|header_name| HeaderName::from_bytes(header_name.as_bytes()).ok());
+    let header_values = header_name.map(|header_name| (take_header(&mut head.headers, &header_name), header_name));
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
-    let (mut kept, mut filled) = (Vec::new(), None);
-    if let (Some(query), Some(parameter)) = (query, &places.parameter) {
-        let pieces = fill_query(query, parameter, (name, text), &mut room)?;
-        kept = pieces.kept;
-        filled = pieces.filled;
+    let (mut untouched, mut substituted) = (Vec::new(), None);
+    if let (Some(query), Some(parameter)) = (query, &points.parameter) {
+        let result = substitute_query(query, parameter, (name, text), &mut budget)?;
+        untouched = result.untouched;
+        substituted = result.substituted;
     } else {
-        kept.extend(query.map(str::to_owned));
+        untouched.extend(query.map(str::to_owned));
     }
-    if placeholder::in_headers(&head.headers).is_some()
-        || [path].into_iter().chain(kept.iter().map(String::as_str)).any(holds_placeholder)
+    if placeholder::find_in_headers(&head.headers).is_some()
+        || [path].into_iter().chain(untouched.iter().map(String::as_str)).any(contains_placeholder)
     {
-        return Err(Fault::Placeholder);
+        return Err(InjectionError::Placeholder);
     }
-    if let Some(query) = filled {
+    if let Some(query) = substituted {
         set_target(head, &[path, "?", &query])?;
     }
-    if let Some((values, field)) = fields {
+    if let Some((values, header_name)) = header_values {
         for value in values {
-            let value = fill_field(&field, value, (name, text), &mut room)?;
-            head.headers.append(&field, value);
+            let value = substitute_header(&header_name, value, (name, text), &mut budget)?;
+            head.headers.append(&header_name, value);
         }
     }
-    body_of(&head.headers, places)
+    body_action(&head.headers, points)
 }
 
-fn take_field(headers: &mut HeaderMap, name: &HeaderName) -> Vec<HeaderValue> {
+fn take_header(headers: &mut HeaderMap, name: &HeaderName) -> Vec<HeaderValue> {
     let values = headers.get_all(name).iter().cloned().collect();
     headers.remove(name);
     values
 }
 
-fn fill_field(
-    field: &HeaderName,
+fn substitute_header(
+    header_name: &HeaderName,
     value: HeaderValue,
     secret: (&str, &[u8]),
-    room: &mut Room,
-) -> Result<HeaderValue, Fault> {
-    if let Some(decoded) = placeholder::basic(field, &value)
-        && let Some(filled) = room.fill(&decoded, secret)?
+    budget: &mut GrowthBudget,
+) -> Result<HeaderValue, InjectionError> {
+    if let Some(decoded) = placeholder::decode_basic(header_name, &value)
+        && let Some(substituted) = budget.substitute(&decoded, secret)?
     {
         // Base64 is a third longer than what it encodes.
-        room.take(filled.len().saturating_sub(decoded.len()).div_ceil(3))?;
-        return write::secret_value(b"Basic ", Zeroizing::new(STANDARD.encode(&*filled)).as_bytes());
+        budget.charge(substituted.len().saturating_sub(decoded.len()).div_ceil(3))?;
+        return write::secret_header(b"Basic ", Zeroizing::new(STANDARD.encode(&*substituted)).as_bytes());
     }
-    let filled = room.fill(value.as_bytes(), secret)?;
-    filled.map_or(Ok(value), |filled| write::secret_value(b"", &filled))
+    let substituted = budget.substitute(value.as_bytes(), secret)?;
+    substituted.map_or(Ok(value), |substituted| write::secret_header(b"", &substituted))
 }
 
 /// How much longer a head may become.
-struct Room(usize);
+struct GrowthBudget(usize);
 
-impl Room {
-    fn of(head: &Parts) -> Self {
-        let fields: usize =
+impl GrowthBudget {
+    fn for_head(head: &Parts) -> Self {
+        let headers_len: usize =
             head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len()).sum();
         let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        Self(HEAD_MAX.saturating_sub(fields + target))
+        Self(MAX_HEAD_LEN.saturating_sub(headers_len + target))
     }
 
-    fn take(&mut self, growth: usize) -> Result<(), Fault> {
-        self.0 = self.0.checked_sub(growth).ok_or(Fault::HeadSize)?;
+    fn charge(&mut self, growth: usize) -> Result<(), InjectionError> {
+        self.0 = self.0.checked_sub(growth).ok_or(InjectionError::HeadSize)?;
         Ok(())
     }
 
     /// As [`placeholder::replaced`], within the room that is left.
-    fn fill(&mut self, text: &[u8], (name, value): (&str, &[u8])) -> Result<Option<Zeroizing<Vec<u8>>>, Fault> {
+    fn substitute(&mut self, text: &[u8], (name, value): (&str, &[u8])) -> Result<Option<Zeroizing<Vec<u8>>>, InjectionError> {
         if placeholder::has_foreign(text, name) {
-            return Err(Fault::Placeholder);
+            return Err(InjectionError::Placeholder);
         }
-        let filled = placeholder::replaced(text, name, value, text.len() + self.0).map_err(|_| Fault::HeadSize)?;
-        self.take(filled.as_ref().map_or(0, |filled| filled.len().saturating_sub(text.len())))?;
-        Ok(filled)
+        let substituted = placeholder::substitute(text, name, value, text.len() + self.0).map_err(|_| InjectionError::HeadSize)?;
+        self.charge(substituted.as_ref().map_or(0, |substituted| substituted.len().saturating_sub(text.len())))?;
+        Ok(substituted)
     }
 }
 
 /// The parameters of a query without a filled placeholder, and the whole query with the value in it, if there was one.
-struct Query {
-    kept: Vec<String>,
-    filled: Option<Zeroizing<String>>,
+struct SubstitutedQuery {
+    untouched: Vec<String>,
+    substituted: Option<Zeroizing<String>>,
 }
 
-fn fill_query(query: &str, parameter: &str, (name, text): (&str, &[u8]), room: &mut Room) -> Result<Query, Fault> {
-    let escaped = write::in_query(text);
-    let (mut kept, mut has_any) = (Vec::new(), false);
+fn substitute_query(query: &str, parameter: &str, (name, text): (&str, &[u8]), budget: &mut GrowthBudget) -> Result<SubstitutedQuery, InjectionError> {
+    let escaped = write::for_query(text);
+    let (mut untouched, mut has_any) = (Vec::new(), false);
     // Room for all that it can become, so that it never grows.
     let growth = query.matches(placeholder::PREFIX).count() * escaped.len();
-    let mut whole = Zeroizing::new(String::with_capacity(query.len() + growth.min(room.0)));
-    for (at, piece) in query.split('&').enumerate() {
-        if at > 0 {
-            whole.push('&');
+    let mut output = Zeroizing::new(String::with_capacity(query.len() + growth.min(budget.0)));
+    for (index, pair) in query.split('&').enumerate() {
+        if index > 0 {
+            output.push('&');
         }
-        let filled = match is_parameter(piece, parameter) {
-            true => room.fill(piece.as_bytes(), (name, &escaped))?,
+        let substituted = match is_parameter(pair, parameter) {
+            true => budget.substitute(pair.as_bytes(), (name, &escaped))?,
             false => None,
         };
-        match filled.as_deref().map(|filled| std::str::from_utf8(filled)) {
-            Some(Ok(filled)) => {
+        match substituted.as_deref().map(|substituted| std::str::from_utf8(substituted)) {
+            Some(Ok(substituted)) => {
                 has_any = true;
-                whole.push_str(filled);
+                output.push_str(substituted);
             }
-            Some(Err(_)) => return Err(Fault::Form),
+            Some(Err(_)) => return Err(InjectionError::Form),
             None => {
-                kept.push(piece.to_owned());
-                whole.push_str(piece);
+                untouched.push(pair.to_owned());
+                output.push_str(pair);
             }
         }
     }
-    Ok(Query { kept, filled: has_any.then_some(whole) })
+    Ok(SubstitutedQuery { untouched, substituted: has_any.then_some(output) })
 }
 
 /// What is to be done with the body. It passes unchanged unless the credential declares its media type.
-fn body_of(headers: &HeaderMap, places: &Places) -> Result<Body, Fault> {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|value| kind_of(value.to_str().ok()?));
-    match kind.filter(|kind| places.body.contains(kind)) {
-        None => Ok(Body::Pass),
-        Some(_) if headers.contains_key(header::CONTENT_ENCODING) => Err(Fault::BodyEncoding),
-        Some(kind) => Ok(Body::Fill(kind)),
+fn body_action(headers: &HeaderMap, points: &InjectionPoints) -> Result<BodyAction, InjectionError> {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|value| body_kind(value.to_str().ok()?));
+    match kind.filter(|kind| points.body.contains(kind)) {
+        None => Ok(BodyAction::Pass),
+        Some(_) if headers.contains_key(header::CONTENT_ENCODING) => Err(InjectionError::BodyEncoding),
+        Some(kind) => Ok(BodyAction::Substitute(kind)),
     }
 }
 
-fn kind_of(content_type: &str) -> Option<BodyKind> {
+fn body_kind(content_type: &str) -> Option<BodyKind> {
     let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     match essence.as_str() {
         "application/json" => Some(BodyKind::Json),

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, header};
 use zeroize::Zeroizing;
 
-use super::{DATE, Keys, hmac_sha256, is_hash, sha256_hex, signing_key};
+use super::{DATE, AwsKeys, hmac_sha256, is_hash, sha256_hex, signing_key};
 
 /// A chunk is buffered because its signature comes first. SDKs use 64 KiB to 1 MiB.
 const MAX_CHUNK: usize = 16 << 20;
@@ -33,7 +33,7 @@ pub struct ChunkSigner {
 
 impl ChunkSigner {
     /// Continues the chain that starts at the signature in `headers`.
-    pub(in crate::credentials) fn new(headers: &HeaderMap, keys: &Keys) -> Option<Self> {
+    pub(in crate::credentials) fn new(headers: &HeaderMap, keys: &AwsKeys) -> Option<Self> {
         let authorization = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
         let (credential, _) = authorization.rsplit_once(", SignedHeaders=")?;
         let scope = credential.strip_prefix("AWS4-HMAC-SHA256 Credential=")?.strip_prefix(&keys.id)?.get(1..)?;

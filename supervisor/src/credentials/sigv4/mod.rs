@@ -18,17 +18,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use zeroize::Zeroizing;
 
 pub use self::chunks::ChunkSigner;
-use super::fault::Fault;
+use super::fault::InjectionError;
 use super::fill;
-use super::placeholder::unescaped;
-use super::value::Keys;
-use crate::protocol::framing::on_the_wire;
+use super::placeholder::percent_decode;
+use super::value::AwsKeys;
+use crate::protocol::framing::unescape_target;
 
 const DATE: HeaderName = HeaderName::from_static("x-amz-date");
 const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-amz-content-sha256");
 /// Fields of the app's own signature.
-pub(super) static REPLACED: [HeaderName; 3] = [header::AUTHORIZATION, DATE, TOKEN];
+pub(super) static REPLACED_HEADERS: [HeaderName; 3] = [header::AUTHORIZATION, DATE, TOKEN];
 /// Payloads that are not hashed, and not signed piece by piece either.
 const UNSIGNED: [&str; 2] = ["UNSIGNED-PAYLOAD", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"];
 
@@ -50,11 +50,11 @@ const PRESIGNATURES: [&[&str]; 2] = [
 ];
 
 /// What a signature says of the body: a hash in hex, or a word of AWS.
-pub struct Payload(String);
+pub struct PayloadHash(String);
 
-impl Payload {
+impl PayloadHash {
     /// The hash of a whole body.
-    pub(super) fn of(body: &[u8]) -> Self {
+    pub(super) fn from_body(body: &[u8]) -> Self {
         Self(sha256_hex(body))
     }
 
@@ -75,15 +75,15 @@ pub(super) fn without_presignature(query: &str) -> Option<String> {
 }
 
 /// What the signature can say of the body before any of it has come; `None`: the body must be read first.
-pub(super) fn payload(headers: &HeaderMap, service: &str) -> Result<Option<Payload>, Fault> {
-    let said = headers.get(&CONTENT_HASH).map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
-    match said.as_deref() {
-        Some(word) if UNSIGNED.contains(&word) || SIGNED_CHUNKS.contains(&word) || is_hash(word) => {
-            Ok(Some(Payload(word.to_owned())))
+pub(super) fn payload_hash(headers: &HeaderMap, service: &str) -> Result<Option<PayloadHash>, InjectionError> {
+    let declared = headers.get(&CONTENT_HASH).map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
+    match declared.as_deref() {
+        Some(value) if UNSIGNED.contains(&value) || SIGNED_CHUNKS.contains(&value) || is_hash(value) => {
+            Ok(Some(PayloadHash(value.to_owned())))
         }
         // Event streams and SigV4a.
-        Some(_) => Err(Fault::ChunkSignatures),
-        None if is_s3(service) => Ok(Some(Payload(UNSIGNED[0].to_owned()))),
+        Some(_) => Err(InjectionError::ChunkSignatures),
+        None if is_s3(service) => Ok(Some(PayloadHash(UNSIGNED[0].to_owned()))),
         None => Ok(None),
     }
 }
@@ -91,37 +91,37 @@ pub(super) fn payload(headers: &HeaderMap, service: &str) -> Result<Option<Paylo
 /// Signs a head that is ready to go otherwise. `None`: it has no form that can be signed.
 pub(super) fn sign(
     head: &mut Parts,
-    payload: &Payload,
-    keys: &Keys,
+    payload: &PayloadHash,
+    keys: &AwsKeys,
     region: &str,
     service: &str,
     now: SystemTime,
 ) -> Option<()> {
     // `2015-08-30T12:36:00Z` without separators.
     let time: String =
-        humantime::format_rfc3339_seconds(now).to_string().chars().filter(|letter| !"-:".contains(*letter)).collect();
+        humantime::format_rfc3339_seconds(now).to_string().chars().filter(|c| !"-:".contains(*c)).collect();
     head.headers.insert(DATE, HeaderValue::from_str(&time).ok()?);
     if let Some(session) = &keys.session {
-        head.headers.insert(TOKEN, fill::secret_value(b"", session).ok()?);
+        head.headers.insert(TOKEN, fill::secret_header(b"", session).ok()?);
     }
     if is_s3(service) {
         head.headers.insert(CONTENT_HASH, HeaderValue::from_str(&payload.0).ok()?);
     }
     let scope = format!("{}/{region}/{service}/aws4_request", time.get(..8)?);
-    let (request, names) = canonical(head, payload, is_s3(service), is_signed);
+    let (request, names) = canonical_request(head, payload, is_s3(service), is_signed);
     let signature = signature(&request, &time, &scope, keys);
     let text = format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", keys.id);
-    head.headers.insert(header::AUTHORIZATION, fill::secret_value(b"", text.as_bytes()).ok()?);
+    head.headers.insert(header::AUTHORIZATION, fill::secret_header(b"", text.as_bytes()).ok()?);
     Some(())
 }
 
-fn signature(request: &str, time: &str, scope: &str, keys: &Keys) -> String {
+fn signature(request: &str, time: &str, scope: &str, keys: &AwsKeys) -> String {
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256_hex(request.as_bytes()));
     hex::encode(&*hmac_sha256(&signing_key(keys, scope), &text))
 }
 
 /// Derives the key for a scope of the form `date/region/service/aws4_request`.
-fn signing_key(keys: &Keys, scope: &str) -> Zeroizing<Vec<u8>> {
+fn signing_key(keys: &AwsKeys, scope: &str) -> Zeroizing<Vec<u8>> {
     let secret = Zeroizing::new([b"AWS4", &keys.secret[..]].concat());
     scope.split('/').fold(secret, |key, part| hmac_sha256(&key, part))
 }
@@ -131,10 +131,10 @@ fn hmac_sha256(key: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
 }
 
 /// The canonical request, which both sides hash, and the names of the signed fields. It may contain a session token.
-fn canonical(
+fn canonical_request(
     head: &Parts,
-    payload: &Payload,
-    once: bool,
+    payload: &PayloadHash,
+    encode_once: bool,
     is_signed: fn(&HeaderName) -> bool,
 ) -> (Zeroizing<String>, String) {
     let mut names: BTreeSet<&str> =
@@ -143,14 +143,14 @@ fn canonical(
     let authority = head.uri.authority().filter(|_| !names.contains(header::HOST.as_str()));
     names.extend(authority.map(|_| header::HOST.as_str()));
     // As they are sent: a URI spells some characters otherwise.
-    let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(on_the_wire);
-    let (path, query) = (canonical_path(&path, once), canonical_query(&query));
-    let listed = names.iter().copied().collect::<Vec<_>>().join(";");
+    let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
+    let (path, query) = (canonical_path(&path, encode_once), canonical_query(&query));
+    let signed_headers = names.iter().copied().collect::<Vec<_>>().join(";");
     // One allocation: a buffer that grows would leave copies of the token behind. A byte that is no text becomes three.
-    let fields: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + 3 * value.len() + 2).sum();
-    let others = [head.method.as_str(), &path, &query, &listed, &payload.0, authority.map_or("", Authority::as_str)];
-    let room = fields + others.iter().map(|text| text.len() + 1).sum::<usize>() + header::HOST.as_str().len() + 8;
-    let mut text = Zeroizing::new(String::with_capacity(room));
+    let headers_len: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + 3 * value.len() + 2).sum();
+    let others = [head.method.as_str(), &path, &query, &signed_headers, &payload.0, authority.map_or("", Authority::as_str)];
+    let capacity = headers_len + others.iter().map(|text| text.len() + 1).sum::<usize>() + header::HOST.as_str().len() + 8;
+    let mut text = Zeroizing::new(String::with_capacity(capacity));
     for part in [head.method.as_str(), "\n", &path, "\n", &query, "\n"] {
         text.push_str(part);
     }
@@ -163,21 +163,21 @@ fn canonical(
         }
         text.push('\n');
     }
-    for part in ["\n", &listed, "\n", &payload.0] {
+    for part in ["\n", &signed_headers, "\n", &payload.0] {
         text.push_str(part);
     }
-    debug_assert!(text.len() <= room, "it has grown");
-    (text, listed)
+    debug_assert!(text.len() <= capacity, "it has grown");
+    (text, signed_headers)
 }
 
 /// All values of a field, each without spaces at its ends and with one for many.
 fn push_values(values: GetAll<'_, HeaderValue>, text: &mut String) {
-    for (at, value) in values.iter().enumerate() {
-        if at > 0 {
+    for (index, value) in values.iter().enumerate() {
+        if index > 0 {
             text.push(',');
         }
-        for (at, word) in String::from_utf8_lossy(value.as_bytes()).split_whitespace().enumerate() {
-            if at > 0 {
+        for (index, word) in String::from_utf8_lossy(value.as_bytes()).split_whitespace().enumerate() {
+            if index > 0 {
                 text.push(' ');
             }
             text.push_str(word);
@@ -185,33 +185,33 @@ fn push_values(values: GetAll<'_, HeaderValue>, text: &mut String) {
     }
 }
 
-fn canonical_path(path: &str, once: bool) -> String {
-    let mut bytes = if once { unescaped(path.as_bytes()) } else { path.as_bytes().to_vec() };
+fn canonical_path(path: &str, encode_once: bool) -> String {
+    let mut bytes = if encode_once { percent_decode(path.as_bytes()) } else { path.as_bytes().to_vec() };
     // Services other than S3 merge repeated slashes before they verify.
-    bytes.dedup_by(|next, previous| !once && (*previous, *next) == (b'/', b'/'));
+    bytes.dedup_by(|next, previous| !encode_once && (*previous, *next) == (b'/', b'/'));
     bytes.into_iter().fold(String::with_capacity(path.len()), |mut text, byte| {
         if byte == b'/' {
             text.push('/')
         } else {
-            fill::escape(byte, &mut text)
+            fill::percent_encode_byte(byte, &mut text)
         }
         text
     })
 }
 
 fn canonical_query(query: &str) -> String {
-    let escaped = |text: &str| {
-        unescaped(text.replace('+', " ").as_bytes()).into_iter().fold(String::new(), |mut text, byte| {
-            fill::escape(byte, &mut text);
+    let encode = |text: &str| {
+        percent_decode(text.replace('+', " ").as_bytes()).into_iter().fold(String::new(), |mut text, byte| {
+            fill::percent_encode_byte(byte, &mut text);
             text
         })
     };
-    let pieces = query.split('&').filter(|piece| !piece.is_empty());
-    let pairs: BTreeSet<(String, String, usize)> = pieces
+    let params = query.split('&').filter(|param| !param.is_empty());
+    let pairs: BTreeSet<(String, String, usize)> = params
         .enumerate()
-        .map(|(at, piece)| {
-            let (name, value) = piece.split_once('=').unwrap_or((piece, ""));
-            (escaped(name), escaped(value), at)
+        .map(|(index, param)| {
+            let (name, value) = param.split_once('=').unwrap_or((param, ""));
+            (encode(name), encode(value), index)
         })
         .collect();
     pairs.iter().map(|(name, value, _)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
@@ -225,8 +225,8 @@ fn is_s3(service: &str) -> bool {
     service == "s3" || service.starts_with("s3-") || service == "s3express"
 }
 
-fn is_hash(word: &str) -> bool {
-    word.len() == 64 && word.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
+fn is_hash(value: &str) -> bool {
+    value.len() == 64 && value.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
 }
 
 fn sha256_hex(bytes: &[u8]) -> String {

@@ -7,40 +7,40 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::credentials::Credential;
-use crate::protocol::framing::in_a_uri;
+use crate::protocol::framing::escape_target;
 
 const KEYS: &str =
     r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"SESSION}"#;
 /// 2015-08-30T12:36:00Z
-const THEN: Duration = Duration::from_secs(1_440_938_160);
+const SIGNING_TIME: Duration = Duration::from_secs(1_440_938_160);
 
-fn held(session: &str) -> Credential {
+fn credential(session: &str) -> Credential {
     let session = if session.is_empty() { String::new() } else { format!(r#", "session_token": "{session}""#) };
     Credential::parse("aws", KEYS.replace("SESSION", &session).as_bytes()).expect("keys")
 }
 
-fn head(method: &str, target: &str, fields: &[(&str, &str)]) -> Parts {
-    let request = fields
+fn head(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
+    let request = headers
         .iter()
         .fold(Request::builder().method(method).uri(target), |request, (name, value)| request.header(*name, *value));
     request.header("host", "example.amazonaws.com").body(()).expect("a request").into_parts().0
 }
 
 /// Signs every field, as the suite does, and gives the signature.
-fn signed(mut head: Parts, session: &str, body: &[u8]) -> String {
-    let held = held(session);
-    let keys = held.value.keys().expect("keys");
+fn sign_all_headers(mut head: Parts, session: &str, body: &[u8]) -> String {
+    let credential = credential(session);
+    let keys = credential.value.keys().expect("keys");
     head.headers.insert(DATE, HeaderValue::from_static("20150830T123600Z"));
     if let Some(session) = &keys.session {
         head.headers.insert(TOKEN, HeaderValue::from_bytes(session).expect("plain"));
     }
-    let (request, _) = canonical(&head, &Payload::of(body), true, |_| true);
+    let (request, _) = canonical_request(&head, &PayloadHash::from_body(body), true, |_| true);
     let scope = "20150830/us-east-1/service/aws4_request";
     signature(&request, "20150830T123600Z", scope, keys)
 }
 
 #[test]
-fn the_requests_of_awss_test_suite_get_their_signatures() {
+fn matches_aws_test_suite() {
     let session = "6e86291e8372ff2a2260956d9b8aae1d763fbf315fa00fa31553b73ebf194267";
     let form = [
         ("content-type", "application/x-www-form-urlencoded"),
@@ -49,7 +49,7 @@ fn the_requests_of_awss_test_suite_get_their_signatures() {
     ];
     let unreserved = "/-._~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let spaces = [("my-header1", " value1"), ("my-header2", " \"a   b   c\"")];
-    for (head, session, body, want) in [
+    for (head, session, body, expected) in [
         (head("GET", "/", &[]), "", "", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
         (
             head("GET", "/?Param1=value1", &[]),
@@ -92,77 +92,77 @@ fn the_requests_of_awss_test_suite_get_their_signatures() {
             "d3875051da38690788ef43de4db0d8f280229d82040bfac253562e56c3f20e0b",
         ),
     ] {
-        let shown = format!("{} {} {:?}", head.method, head.uri, head.headers);
-        assert_eq!(signed(head, session, body.as_bytes()), want, "{shown}");
+        let debug = format!("{} {} {:?}", head.method, head.uri, head.headers);
+        assert_eq!(sign_all_headers(head, session, body.as_bytes()), expected, "{debug}");
     }
 }
 
 #[test]
-fn a_signed_head_has_our_signature_in_place_of_the_apps_and_shows_no_secret() {
-    let held = held("SESSION-TOKEN");
+fn replaces_signature_and_hides_secrets() {
+    let credential = credential("SESSION-TOKEN");
     let mut head = head("GET", "/a%20b", &[("x-amz-date", "19700101T000000Z")]);
-    let payload = payload(&head.headers, "s3").expect("unsigned").expect("known");
-    let keys = held.value.keys().expect("keys");
-    sign(&mut head, &payload, keys, "eu-west-1", "s3", SystemTime::UNIX_EPOCH + THEN).expect("signed");
-    let field =
+    let payload = payload_hash(&head.headers, "s3").expect("unsigned").expect("known");
+    let keys = credential.value.keys().expect("keys");
+    sign(&mut head, &payload, keys, "eu-west-1", "s3", SystemTime::UNIX_EPOCH + SIGNING_TIME).expect("signed");
+    let header_value =
         |name: &str| head.headers.get(name).map(|value| value.to_str().expect("text").to_owned()).unwrap_or_default();
-    let start = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/eu-west-1/s3/aws4_request, \
+    let prefix = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/eu-west-1/s3/aws4_request, \
                  SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token, Signature=";
-    assert!(field("authorization").starts_with(start), "{}", field("authorization"));
+    assert!(header_value("authorization").starts_with(prefix), "{}", header_value("authorization"));
     assert_eq!(
-        (field("x-amz-date"), field("x-amz-content-sha256")),
+        (header_value("x-amz-date"), header_value("x-amz-content-sha256")),
         ("20150830T123600Z".into(), "UNSIGNED-PAYLOAD".into())
     );
     assert_eq!(head.headers.get_all("x-amz-date").iter().count(), 1);
     assert!(head.headers["authorization"].is_sensitive() && head.headers["x-amz-security-token"].is_sensitive());
-    let shown = format!("{head:?}");
-    assert!(!shown.contains("wJalr") && !shown.contains("SESSION") && !shown.contains("Signature"), "{shown}");
+    let debug = format!("{head:?}");
+    assert!(!debug.contains("wJalr") && !debug.contains("SESSION") && !debug.contains("Signature"), "{debug}");
 }
 
 #[test]
-fn the_path_of_s3_is_escaped_once_and_that_of_others_twice() {
+fn encodes_path_once_only_for_s3() {
     assert_eq!(canonical_path("/a%20b/c!d", true), "/a%20b/c%21d");
     assert_eq!(canonical_path("/a%20b/c", false), "/a%2520b/c");
-    assert_eq!([true, false].map(|once| canonical_path("//a//b/", once)), ["//a//b/", "/a/b/"]);
+    assert_eq!([true, false].map(|encode_once| canonical_path("//a//b/", encode_once)), ["//a//b/", "/a/b/"]);
 }
 
 #[test]
-fn characters_that_a_uri_spells_otherwise_are_signed_as_they_are_sent() {
-    let raw = in_a_uri("/a\"b`?q=\"<x>`");
-    let escaped = "/a%22b%60?q=%22%3Cx%3E%60";
-    assert_eq!(signed(head("GET", &raw, &[]), "", b""), signed(head("GET", escaped, &[]), "", b""));
+fn signs_wire_form_of_target() {
+    let raw = escape_target("/a\"b`?q=\"<x>`");
+    let encode = "/a%22b%60?q=%22%3Cx%3E%60";
+    assert_eq!(sign_all_headers(head("GET", &raw, &[]), "", b""), sign_all_headers(head("GET", encode, &[]), "", b""));
 }
 
 #[test]
-fn a_body_is_hashed_unless_the_service_or_the_app_says_otherwise() {
+fn selects_payload_hash() {
     let with = |value: &str| head("PUT", "/", &[("x-amz-content-sha256", value)]).headers;
     let hash = sha256_hex(b"");
-    for (headers, service, want) in [
+    for (headers, service, expected) in [
         (head("PUT", "/", &[]).headers, "s3", Ok(Some("UNSIGNED-PAYLOAD"))),
         (head("PUT", "/", &[]).headers, "dynamodb", Ok(None)),
         (with(&hash), "dynamodb", Ok(Some(hash.as_str()))),
         (with("UNSIGNED-PAYLOAD"), "s3", Ok(Some("UNSIGNED-PAYLOAD"))),
         (with("STREAMING-UNSIGNED-PAYLOAD-TRAILER"), "s3", Ok(Some("STREAMING-UNSIGNED-PAYLOAD-TRAILER"))),
         (with(SIGNED_CHUNKS[0]), "s3", Ok(Some(SIGNED_CHUNKS[0]))),
-        (with("STREAMING-AWS4-HMAC-SHA256-EVENTS"), "s3", Err(Fault::ChunkSignatures)),
-        (with("nonsense"), "s3", Err(Fault::ChunkSignatures)),
+        (with("STREAMING-AWS4-HMAC-SHA256-EVENTS"), "s3", Err(InjectionError::ChunkSignatures)),
+        (with("nonsense"), "s3", Err(InjectionError::ChunkSignatures)),
     ] {
-        let got = payload(&headers, service).map(|payload| payload.map(|payload| payload.0));
-        assert_eq!(got, want.map(|want| want.map(str::to_owned)), "{headers:?} {service}");
+        let actual = payload_hash(&headers, service).map(|payload| payload.map(|payload| payload.0));
+        assert_eq!(actual, expected.map(|expected| expected.map(str::to_owned)), "{headers:?} {service}");
     }
 }
 
 proptest! {
     #[test]
-    fn fuzz_smoke_equal_queries_are_written_alike(pairs in prop::collection::vec(("[a-c %&=]{0,4}", "[a-c /+=&]{0,4}"), 0..5), turn in 0..5usize) {
+    fn fuzz_smoke_query_is_canonical(pairs in prop::collection::vec(("[a-c %&=]{0,4}", "[a-c /+=&]{0,4}"), 0..5), rotation in 0..5usize) {
         let write = |pairs: &[(String, String)]| {
-            let escaped = |text: &str| text.bytes().fold(String::new(), |mut text, byte| { fill::escape(byte, &mut text); text });
-            pairs.iter().map(|(name, value)| format!("{}={}", escaped(name), escaped(value))).collect::<Vec<_>>().join("&")
+            let encode = |text: &str| text.bytes().fold(String::new(), |mut text, byte| { fill::percent_encode_byte(byte, &mut text); text });
+            pairs.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect::<Vec<_>>().join("&")
         };
-        let mut turned = pairs.clone();
-        turned.rotate_left(turn.min(pairs.len()));
-        let one = canonical_query(&write(&pairs));
-        prop_assert_eq!(&one, &canonical_query(&write(&turned)));
-        prop_assert_eq!(&one, &canonical_query(&one));
+        let mut rotated = pairs.clone();
+        rotated.rotate_left(rotation.min(pairs.len()));
+        let canonical = canonical_query(&write(&pairs));
+        prop_assert_eq!(&canonical, &canonical_query(&write(&rotated)));
+        prop_assert_eq!(&canonical, &canonical_query(&canonical));
     }
 }

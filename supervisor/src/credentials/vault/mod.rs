@@ -22,38 +22,38 @@ use std::time::{Duration, Instant, SystemTime};
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::file_watch::{Versions, versions};
-use nova_daemon::part::Part;
+use nova_daemon::file_watch::{FileVersions, versions};
+use nova_daemon::part::Component;
 use nova_daemon::secrets;
 use nova_model::Workload;
 use nova_proto::ids::{TenantId, WorkloadId};
 use tokio::sync::Notify;
 
-use super::{Absent, Credential, Source};
+use super::{UnavailableReason, Credential, CredentialSource};
 use crate::config::{VaultConfig, VaultLogin};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 
-pub(super) struct Vault {
+pub(super) struct VaultSource {
     config: VaultConfig,
-    now: ArcSwap<State>,
+    cache: ArcSwap<Cache>,
     /// The file of the token has changed.
-    changed: Notify,
+    token_changed: Notify,
     /// There is a new state.
-    news: Notify,
+    updated: Notify,
 }
 
 /// What the store has said.
 #[derive(Clone, Default)]
-struct State {
-    known: BTreeMap<Key, Known>,
+struct Cache {
+    entries: BTreeMap<CacheKey, CacheEntry>,
     /// Why it says nothing now.
-    trouble: Option<String>,
+    store_error: Option<String>,
 }
 
 /// One credential of one workload.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct CacheKey {
     tenant: TenantId,
     workload: WorkloadId,
     name: String,
@@ -61,59 +61,59 @@ struct Key {
 
 /// What the store has said of one credential.
 #[derive(Clone)]
-struct Known {
+struct CacheEntry {
     value: Option<Arc<Credential>>,
     /// When the store last gave the value, or said that there is none.
-    at: Instant,
+    fetched_at: Instant,
     /// The store said that there is none that can be used.
     is_missing: bool,
     /// Why there is no value, or not the newest.
-    problem: Option<String>,
+    error: Option<String>,
 }
 
-impl Vault {
+impl VaultSource {
     /// Nothing is asked before [`Source::follow`].
     pub(super) fn new(config: VaultConfig) -> Self {
-        Self { config, now: ArcSwap::default(), changed: Notify::new(), news: Notify::new() }
+        Self { config, cache: ArcSwap::default(), token_changed: Notify::new(), updated: Notify::new() }
     }
 
     /// Puts a new state in force, and tells the log what is new about it.
-    fn publish(&self, state: &State) {
-        let before = self.problems(&self.now.swap(Arc::new(state.clone())));
-        self.news.notify_waiters();
-        for problem in self.problems(state).iter().filter(|problem| !before.contains(problem)) {
-            tracing::warn!("{problem}");
+    fn publish(&self, cache: &Cache) {
+        let previous = self.describe_errors(&self.cache.swap(Arc::new(cache.clone())));
+        self.updated.notify_waiters();
+        for warning in self.describe_errors(cache).iter().filter(|warning| !previous.contains(warning)) {
+            tracing::warn!("{warning}");
         }
     }
 
-    fn problems(&self, state: &State) -> Vec<String> {
-        let stale = humantime::format_duration(self.config.max_stale);
-        let trouble = state.trouble.iter().map(|trouble| {
-            format!("[credentials]: no answer of the store: {trouble}; calls whose credential it has never given or has not confirmed for {stale} are refused")
+    fn describe_errors(&self, cache: &Cache) -> Vec<String> {
+        let max_stale = humantime::format_duration(self.config.max_stale);
+        let store_error = cache.store_error.iter().map(|store_error| {
+            format!("[credentials]: no answer of the store: {store_error}; calls whose credential it has never given or has not confirmed for {max_stale} are refused")
         });
-        let of_one = |(key, known): (&Key, &Known)| {
-            let Key { tenant, workload, name } = key;
-            known.problem.as_ref().map(|problem| format!("credential {name} of {workload}.{tenant}: {problem}"))
+        let describe_entry = |(key, entry): (&CacheKey, &CacheEntry)| {
+            let CacheKey { tenant, workload, name } = key;
+            entry.error.as_ref().map(|error| format!("credential {name} of {workload}.{tenant}: {error}"))
         };
-        trouble.chain(state.known.iter().filter_map(of_one)).collect()
+        store_error.chain(cache.entries.iter().filter_map(describe_entry)).collect()
     }
 }
 
-impl State {
+impl Cache {
     /// Drops what nobody lists any more and values that are too old, and says whether there was any of that.
-    fn clean(&mut self, wanted: &BTreeSet<Key>, max_stale: Duration) -> bool {
-        let before = self.known.len();
-        self.known.retain(|key, _| wanted.contains(key));
-        let mut changed = self.known.len() < before;
-        for known in self.known.values_mut().filter(|known| known.at.elapsed() >= max_stale) {
-            changed |= known.value.take().is_some();
+    fn evict(&mut self, wanted: &BTreeSet<CacheKey>, max_stale: Duration) -> bool {
+        let previous = self.entries.len();
+        self.entries.retain(|key, _| wanted.contains(key));
+        let mut changed = self.entries.len() < previous;
+        for entry in self.entries.values_mut().filter(|entry| entry.fetched_at.elapsed() >= max_stale) {
+            changed |= entry.value.take().is_some();
         }
         changed
     }
 }
 
-impl Key {
-    fn of(workload: &Workload, name: &str) -> Self {
+impl CacheKey {
+    fn new(workload: &Workload, name: &str) -> Self {
         Self { tenant: workload.tenant.clone(), workload: workload.id.clone(), name: name.to_owned() }
     }
 
@@ -125,38 +125,38 @@ impl Key {
     }
 }
 
-impl Source for Vault {
-    fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, Absent> {
-        let now = self.now.load();
-        let known = now.known.get(&Key::of(workload, name)).ok_or(Absent::Stale)?;
-        match &known.value {
-            Some(credential) if known.at.elapsed() < self.config.max_stale => Ok(Arc::clone(credential)),
-            None if known.is_missing => Err(Absent::Missing),
-            _ => Err(Absent::Stale),
+impl CredentialSource for VaultSource {
+    fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
+        let cache = self.cache.load();
+        let entry = cache.entries.get(&CacheKey::new(workload, name)).ok_or(UnavailableReason::Stale)?;
+        match &entry.value {
+            Some(credential) if entry.fetched_at.elapsed() < self.config.max_stale => Ok(Arc::clone(credential)),
+            None if entry.is_missing => Err(UnavailableReason::Missing),
+            _ => Err(UnavailableReason::Stale),
         }
     }
 
-    fn answered<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
-        let keys: Vec<Key> = names.iter().map(|name| Key::of(workload, name)).collect();
-        let answered = async move {
+    fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+        let keys: Vec<CacheKey> = names.iter().map(|name| CacheKey::new(workload, name)).collect();
+        let fetched = async move {
             loop {
                 // Made before the look, so that it misses no news.
-                let news = self.news.notified();
-                let now = self.now.load_full();
-                if now.trouble.is_some() || keys.iter().all(|key| now.known.contains_key(key)) {
+                let updated = self.updated.notified();
+                let cache = self.cache.load_full();
+                if cache.store_error.is_some() || keys.iter().all(|key| cache.entries.contains_key(key)) {
                     return;
                 }
-                news.await;
+                updated.await;
             }
         };
-        answered.boxed()
+        fetched.boxed()
     }
 
-    fn held(&self) -> Vec<Arc<Credential>> {
-        self.now.load().known.values().filter_map(|known| known.value.clone()).collect()
+    fn cached(&self) -> Vec<Arc<Credential>> {
+        self.cache.load().entries.values().filter_map(|known| known.value.clone()).collect()
     }
 
-    fn follow(
+    fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
         identity: Arc<dyn IdentitySource>,
@@ -164,34 +164,34 @@ impl Source for Vault {
         let run = async move {
             loop {
                 let (vault, endpoints, identity) = (Arc::clone(&self), Arc::clone(&endpoints), Arc::clone(&identity));
-                let work = move || async move { round::follow(&vault, &endpoints, identity).await };
+                let work = move || async move { round::run(&vault, &endpoints, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
                 // Told as any other trouble; the next thread goes on with the values of this one.
-                self.publish(&State { trouble: Some(error.to_string()), ..State::clone(&self.now.load()) });
-                tokio::time::sleep(plan::RETRY.min(self.config.refresh)).await;
+                self.publish(&Cache { store_error: Some(error.to_string()), ..Cache::clone(&self.cache.load()) });
+                tokio::time::sleep(plan::MIN_RETRY_DELAY.min(self.config.refresh)).await;
             }
         };
         run.boxed()
     }
 }
 
-impl Part for Vault {
+impl Component for VaultSource {
     fn name(&self) -> String {
         "credential store".to_owned()
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        self.problems(&self.now.load())
+        self.describe_errors(&self.cache.load())
     }
 
-    fn files(&self) -> Versions {
+    fn watched_files(&self) -> FileVersions {
         let VaultLogin::Token(path) = &self.config.login else { return Vec::new() };
         versions([path.clone()])
     }
 
     fn reload(&self) -> Result<(), String> {
         // The file is read where it is used, which also tells what is wrong with it.
-        self.changed.notify_one();
+        self.token_changed.notify_one();
         Ok(())
     }
 }
@@ -204,9 +204,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_app_is_not_let_out_before_the_store_has_answered_or_is_known_to_be_away() {
+    async fn waits_for_first_fetch_or_outage() {
         let (_dir, config) = fake::serve(|_| None);
-        let vault = Vault::new(config);
+        let vault = VaultSource::new(config);
         let workload = Workload {
             id: WorkloadId::new("x").expect("an id"),
             tenant: TenantId::new("t").expect("an id"),
@@ -214,15 +214,15 @@ mod tests {
             labels: Default::default(),
             ports: Vec::new(),
         };
-        vault.answered(&workload, &BTreeSet::new()).await;
+        vault.wait_for_fetch(&workload, &BTreeSet::new()).await;
         let names = BTreeSet::from(["db".to_owned()]);
-        let mut answered = vault.answered(&workload, &names);
-        assert!(poll!(&mut answered).is_pending());
+        let mut fetched = vault.wait_for_fetch(&workload, &names);
+        assert!(poll!(&mut fetched).is_pending());
         let no_value =
-            Known { value: None, at: Instant::now(), is_missing: true, problem: Some("there is none".to_owned()) };
-        vault.publish(&State { known: [(Key::of(&workload, "db"), no_value)].into(), trouble: None });
-        answered.await;
-        vault.publish(&State { known: BTreeMap::new(), trouble: Some("away".to_owned()) });
-        vault.answered(&workload, &names).await;
+            CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error: Some("there is none".to_owned()) };
+        vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), store_error: None });
+        fetched.await;
+        vault.publish(&Cache { entries: BTreeMap::new(), store_error: Some("away".to_owned()) });
+        vault.wait_for_fetch(&workload, &names).await;
     }
 }

@@ -4,69 +4,69 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::{Key, State};
+use super::{CacheKey, Cache};
 
 /// First pause after a question without an answer, unless `refresh` is shorter.
-pub(super) const RETRY: Duration = Duration::from_secs(5);
+pub(super) const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) struct Plan {
+pub(super) struct RefreshSchedule {
     refresh: Duration,
     /// When all are asked for.
-    whole: Instant,
+    next_refresh: Instant,
     /// When those without an answer are asked for.
-    again: Instant,
-    pause: Duration,
+    next_retry: Instant,
+    retry_delay: Duration,
     /// How often each was asked for in vain since its last answer.
-    misses: BTreeMap<Key, u32>,
+    failures: BTreeMap<CacheKey, u32>,
 }
 
 /// What is asked for now.
-pub(super) struct Round {
-    pub(super) keys: Vec<Key>,
+pub(super) struct RefreshRound {
+    pub(super) keys: Vec<CacheKey>,
     /// All that endpoints list, not only some of it.
-    pub(super) is_whole: bool,
+    pub(super) is_full: bool,
 }
 
-impl Plan {
+impl RefreshSchedule {
     pub(super) fn new(refresh: Duration, now: Instant) -> Self {
-        Self { refresh, whole: now, again: now, pause: RETRY.min(refresh), misses: BTreeMap::new() }
+        Self { refresh, next_refresh: now, next_retry: now, retry_delay: MIN_RETRY_DELAY.min(refresh), failures: BTreeMap::new() }
     }
 
     /// What of `wanted` is to be asked for.
-    pub(super) fn next(&mut self, wanted: BTreeSet<Key>, state: &State, now: Instant) -> Option<Round> {
-        self.misses.retain(|key, _| wanted.contains(key));
-        let (is_whole, is_again) = (self.whole <= now, self.again <= now);
-        let is_due = |key: &Key| {
-            is_whole || if self.misses.contains_key(key) { is_again } else { !state.known.contains_key(key) }
+    pub(super) fn next(&mut self, wanted: BTreeSet<CacheKey>, cache: &Cache, now: Instant) -> Option<RefreshRound> {
+        self.failures.retain(|key, _| wanted.contains(key));
+        let (is_full, is_retry_due) = (self.next_refresh <= now, self.next_retry <= now);
+        let is_due = |key: &CacheKey| {
+            is_full || if self.failures.contains_key(key) { is_retry_due } else { !cache.entries.contains_key(key) }
         };
-        let mut keys: Vec<Key> = wanted.into_iter().filter(is_due).collect();
-        keys.sort_by_key(|key| self.misses.get(key).copied().unwrap_or_default());
-        (is_whole || !keys.is_empty()).then_some(Round { keys, is_whole })
+        let mut keys: Vec<CacheKey> = wanted.into_iter().filter(is_due).collect();
+        keys.sort_by_key(|key| self.failures.get(key).copied().unwrap_or_default());
+        (is_full || !keys.is_empty()).then_some(RefreshRound { keys, is_full })
     }
 
     /// A round has ended, in which the store said nothing of `missed`.
-    pub(super) fn ended(&mut self, round: &Round, missed: &BTreeSet<Key>, now: Instant) {
+    pub(super) fn finish_round(&mut self, round: &RefreshRound, failed: &BTreeSet<CacheKey>, now: Instant) {
         for key in &round.keys {
-            if missed.contains(key) {
-                *self.misses.entry(key.clone()).or_default() += 1;
+            if failed.contains(key) {
+                *self.failures.entry(key.clone()).or_default() += 1;
             } else {
-                self.misses.remove(key);
+                self.failures.remove(key);
             }
         }
-        if round.is_whole {
-            self.whole = now + self.refresh;
+        if round.is_full {
+            self.next_refresh = now + self.refresh;
         }
-        if self.misses.is_empty() {
-            self.pause = RETRY.min(self.refresh);
-        } else if !missed.is_empty() {
-            self.again = now + self.pause;
-            self.pause = (self.pause * 2).min(self.refresh);
+        if self.failures.is_empty() {
+            self.retry_delay = MIN_RETRY_DELAY.min(self.refresh);
+        } else if !failed.is_empty() {
+            self.next_retry = now + self.retry_delay;
+            self.retry_delay = (self.retry_delay * 2).min(self.refresh);
         }
     }
 
     /// Asks for all at `at`, if that is earlier.
-    pub(super) fn not_later_than(&mut self, at: Instant) {
-        self.whole = self.whole.min(at);
+    pub(super) fn refresh_by(&mut self, at: Instant) {
+        self.next_refresh = self.next_refresh.min(at);
     }
 }
 
@@ -78,8 +78,8 @@ mod tests {
 
     const REFRESH: Duration = Duration::from_secs(30);
 
-    fn key(tenant: &str) -> Key {
-        Key {
+    fn key(tenant: &str) -> CacheKey {
+        CacheKey {
             tenant: TenantId::new(tenant).expect("an id"),
             workload: WorkloadId::new("x").expect("an id"),
             name: "db".to_owned(),
@@ -87,21 +87,21 @@ mod tests {
     }
 
     #[test]
-    fn who_gets_no_answer_is_asked_for_last_and_less_and_less_often() {
+    fn retries_failed_keys_last_with_backoff() {
         let (now, all) = (Instant::now(), BTreeSet::from([key("a"), key("b")]));
-        let (mut plan, mut state) = (Plan::new(REFRESH, now), State::default());
-        let bad = BTreeSet::from([key("a")]);
-        let mut first = |plan: &mut Plan, seconds: u64| {
+        let (mut schedule, mut cache) = (RefreshSchedule::new(REFRESH, now), Cache::default());
+        let failing = BTreeSet::from([key("a")]);
+        let mut run_at = |schedule: &mut RefreshSchedule, seconds: u64| {
             let now = now + Duration::from_secs(seconds);
-            let round = plan.next(all.clone(), &state, now)?;
-            plan.ended(&round, &bad, now);
-            state.silent(&key("a"), "busy".to_owned());
-            state.silent(&key("b"), String::new());
+            let round = schedule.next(all.clone(), &cache, now)?;
+            schedule.finish_round(&round, &failing, now);
+            cache.record_failure(&key("a"), "busy".to_owned());
+            cache.record_failure(&key("b"), String::new());
             Some(round.keys.iter().map(|key| key.tenant.to_string()).collect::<String>())
         };
-        assert_eq!(first(&mut plan, 0).as_deref(), Some("ab"));
-        let asked: Vec<(u64, String)> = (1..=60).filter_map(|at| Some((at, first(&mut plan, at)?))).collect();
-        let wanted = [(5, "a"), (15, "a"), (30, "ba"), (60, "ba")].map(|(at, keys)| (at, keys.to_owned()));
-        assert_eq!(asked, wanted);
+        assert_eq!(run_at(&mut schedule, 0).as_deref(), Some("ab"));
+        let rounds: Vec<(u64, String)> = (1..=60).filter_map(|at| Some((at, run_at(&mut schedule, at)?))).collect();
+        let expected = [(5, "a"), (15, "a"), (30, "ba"), (60, "ba")].map(|(at, keys)| (at, keys.to_owned()));
+        assert_eq!(rounds, expected);
     }
 }

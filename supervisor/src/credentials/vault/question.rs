@@ -7,117 +7,117 @@ use http::{HeaderValue, Method, Request, StatusCode};
 use serde::Deserialize;
 
 use crate::config::VaultConfig;
-use crate::credentials::value::{Stored, Value, ValueError};
+use crate::credentials::value::{StoredSecret, CredentialValue, InvalidCredentialError};
 use crate::net::http_client;
-use crate::net::http_client::{Answer, Bounds, Service};
+use crate::net::http_client::{FetchResponse, FetchLimits, RemoteService};
 
 /// The longest value with all that a store may say of it.
-const BOUNDS: Bounds = Bounds { connect: Duration::from_secs(5), answer: Duration::from_secs(5), bytes: 256 * 1024 };
+const FETCH_LIMITS: FetchLimits = FetchLimits { connect_timeout: Duration::from_secs(5), response_timeout: Duration::from_secs(5), max_body_bytes: 256 * 1024 };
 /// Where a token may ask about itself, if it has the policy `default`.
-const ITSELF: &str = "auth/token/lookup-self";
+const LOOKUP_SELF_PATH: &str = "auth/token/lookup-self";
 /// Longest text that is repeated of a refusal, in characters.
-const MAX_SAID: usize = 200;
+const MAX_ERROR_CHARS: usize = 200;
 
 /// Why there is no value.
-pub(super) enum Fault {
+pub(super) enum VaultError {
     /// The store answers nobody now, so what it said before may hold.
-    Away(String),
+    Unavailable(String),
     /// Our token does not count any more, so what it said before may hold.
-    Token,
+    InvalidToken,
     /// There is no such value, or not for us.
-    Refused(String),
+    Rejected(String),
     /// There is one that cannot be used.
-    Unusable(ValueError),
+    InvalidValue(InvalidCredentialError),
 }
 
 /// The store.
-pub(super) struct Store(Service);
+pub(super) struct VaultClient(RemoteService);
 
 /// The part of an answer that is read.
 #[derive(Deserialize)]
-struct Secret {
-    data: Version,
+struct ReadResponse {
+    data: SecretVersion,
 }
 
 #[derive(Deserialize)]
-struct Version {
-    data: Stored,
+struct SecretVersion {
+    data: StoredSecret,
 }
 
 /// What a store says when it does not do as it is asked.
 #[derive(Deserialize)]
-pub(super) struct Refusal {
+pub(super) struct ErrorResponse {
     errors: Option<Vec<String>>,
     /// Comes in its place with a secret that was deleted.
     lease_id: Option<String>,
 }
 
-impl Store {
+impl VaultClient {
     pub(super) fn new(config: &VaultConfig) -> Self {
         // Whoever serves its socket gets our token.
         let uid = config.uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-        Self(Service { url: config.url.clone(), ca: config.ca.clone(), guard: None, uid: Some(uid) })
+        Self(RemoteService { url: config.url.clone(), ca: config.ca.clone(), guard: None, uid: Some(uid) })
     }
 
     /// Its address, which is also the audience of JWT-SVIDs for it.
     pub(super) fn address(&self) -> String {
-        self.0.shown()
+        self.0.origin()
     }
 
     /// The value at `path`.
-    pub(super) async fn read(&self, path: &str, token: Option<&HeaderValue>) -> Result<Value, Fault> {
-        let answer = self.ask(Method::GET, path, token, Bytes::new()).await?;
-        if answer.status == StatusCode::OK {
-            return value(&answer.body);
+    pub(super) async fn read(&self, path: &str, token: Option<&HeaderValue>) -> Result<CredentialValue, VaultError> {
+        let response = self.send(Method::GET, path, token, Bytes::new()).await?;
+        if response.status == StatusCode::OK {
+            return parse_secret(&response.body);
         }
         // A proxy's error page says nothing about the secret. A truncated body may be the store's, and a deletion must
         // not depend on the size of the secret's metadata.
-        let is_from_proxy = !answer.is_truncated && Refusal::read(&answer.body).is_none();
-        if is_of_the_store(answer.status) || is_from_proxy {
-            return Err(self.away(answer.status));
+        let is_from_proxy = !response.is_truncated && ErrorResponse::parse(&response.body).is_none();
+        if is_unavailable(response.status) || is_from_proxy {
+            return Err(self.unavailable(response.status));
         }
-        match answer.status {
+        match response.status {
             StatusCode::NOT_FOUND => {
                 let remedy = "write the value there, or correct [credentials] path";
-                Err(Fault::Refused(format!("there is no {path} in the store: {remedy}")))
+                Err(VaultError::Rejected(format!("there is no {path} in the store: {remedy}")))
             }
-            StatusCode::FORBIDDEN if self.is_dead(token, &answer).await => Err(Fault::Token),
+            StatusCode::FORBIDDEN if self.is_token_invalid(token, &response).await => Err(VaultError::InvalidToken),
             StatusCode::FORBIDDEN => {
                 let remedy = "give the policy of the supervisor's token the capability read";
-                Err(Fault::Refused(format!("{path} may not be read: {remedy}")))
+                Err(VaultError::Rejected(format!("{path} may not be read: {remedy}")))
             }
             status => {
                 let remedy = "see that it is a path of KV version 2";
-                Err(Fault::Refused(format!("{path} was answered {status}: {remedy}")))
+                Err(VaultError::Rejected(format!("{path} was answered {status}: {remedy}")))
             }
         }
     }
 
     /// Sends one request; any answer is one, unless it is longer than a value can be.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &self,
         method: Method,
         path: &str,
         token: Option<&HeaderValue>,
         body: Bytes,
-    ) -> Result<Answer, Fault> {
-        let away = |problem: String| Fault::Away(format!("{}: {problem}", self.address()));
+    ) -> Result<FetchResponse, VaultError> {
+        let unavailable = |message: String| VaultError::Unavailable(format!("{}: {message}", self.address()));
         let request = Request::builder().method(method).uri(format!("/v1/{path}")).body(body);
-        let mut request = request.map_err(|error| away(error.to_string()))?;
+        let mut request = request.map_err(|error| unavailable(error.to_string()))?;
         // Agents that stand in front of a store may ask for it, since no browser can be made to send it.
         request.headers_mut().insert("x-vault-request", HeaderValue::from_static("true"));
         if let Some(token) = token {
             request.headers_mut().insert("x-vault-token", token.clone());
         }
-        self.0.send(request, BOUNDS).await.map_err(|fault| match fault {
+        self.0.send(request, FETCH_LIMITS).await.map_err(|error| match error {
             // The store is there: whoever may write one secret must not keep others from theirs.
-            http_client::Fault::TooLarge(_) => Fault::Unusable(ValueError::TooLong),
-            fault => away(fault.to_string()),
+            http_client::FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
+            error => unavailable(error.to_string()),
         })
     }
 
     /// What an answer means that is none to the question.
-    pub(super) fn away(&self, status: StatusCode) -> Fault {
+    pub(super) fn unavailable(&self, status: StatusCode) -> VaultError {
         let remedy = match status {
             StatusCode::SERVICE_UNAVAILABLE => ": unseal it, or wait until it has started",
             StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
@@ -126,34 +126,34 @@ impl Store {
             _ if status.is_redirection() => ": redirects are not followed, so write the last address",
             _ => "",
         };
-        Fault::Away(format!("{} answered {status}{remedy}", self.address()))
+        VaultError::Unavailable(format!("{} answered {status}{remedy}", self.address()))
     }
 
     /// Returns whether a 403 is due to an expired token. If a follow-up request fails, the 403 counts as a revocation.
-    async fn is_dead(&self, token: Option<&HeaderValue>, answer: &Answer) -> bool {
-        if token.is_none() || Refusal::is_of_dead_token(answer) {
+    async fn is_token_invalid(&self, token: Option<&HeaderValue>, response: &FetchResponse) -> bool {
+        if token.is_none() || ErrorResponse::is_invalid_token(response) {
             return token.is_some();
         }
         let denial = async |token| {
-            let answer = self.ask(Method::GET, ITSELF, token, Bytes::new()).await.ok()?;
-            (answer.status == StatusCode::FORBIDDEN && Refusal::read(&answer.body).is_some()).then_some(answer)
+            let response = self.send(Method::GET, LOOKUP_SELF_PATH, token, Bytes::new()).await.ok()?;
+            (response.status == StatusCode::FORBIDDEN && ErrorResponse::parse(&response.body).is_some()).then_some(response)
         };
         // Vault tells a dead token from one that may not do this, OpenBao does not. A token that never lived shows which of them this is.
-        let never = HeaderValue::from_static("none");
-        denial(token).await.is_some() && denial(Some(&never)).await.is_some_and(|it| !Refusal::is_of_dead_token(&it))
+        let bogus = HeaderValue::from_static("none");
+        denial(token).await.is_some() && denial(Some(&bogus)).await.is_some_and(|response| !ErrorResponse::is_invalid_token(&response))
     }
 }
 
-impl Refusal {
+impl ErrorResponse {
     /// `None`: the body is not what a store writes.
-    pub(super) fn read(body: &[u8]) -> Option<Self> {
-        let refusal: Self = serde_json::from_slice(body).ok()?;
-        (refusal.errors.is_some() || refusal.lease_id.is_some()).then_some(refusal)
+    pub(super) fn parse(body: &[u8]) -> Option<Self> {
+        let parsed: Self = serde_json::from_slice(body).ok()?;
+        (parsed.errors.is_some() || parsed.lease_id.is_some()).then_some(parsed)
     }
 
-    fn is_of_dead_token(answer: &Answer) -> bool {
-        Self::read(&answer.body)
-            .is_some_and(|refusal| refusal.errors().iter().any(|error| error.contains("invalid token")))
+    fn is_invalid_token(response: &FetchResponse) -> bool {
+        Self::parse(&response.body)
+            .is_some_and(|parsed| parsed.errors().iter().any(|error| error.contains("invalid token")))
     }
 
     fn errors(&self) -> &[String] {
@@ -161,26 +161,26 @@ impl Refusal {
     }
 
     /// What it says, as one short line; nothing if a part of `jwt` is in it.
-    pub(super) fn without(&self, jwt: &str) -> Option<String> {
-        let said = self.errors().join("; ");
-        let words = said.split(|letter: char| letter.is_whitespace() || letter.is_control());
+    pub(super) fn redacted_message(&self, jwt: &str) -> Option<String> {
+        let message = self.errors().join("; ");
+        let words = message.split(|c: char| c.is_whitespace() || c.is_control());
         let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-        let quotes = jwt.split('.').any(|part| !part.is_empty() && line.contains(part));
-        (!line.is_empty() && !quotes).then(|| line.chars().take(MAX_SAID).collect())
+        let quotes_jwt = jwt.split('.').any(|part| !part.is_empty() && line.contains(part));
+        (!line.is_empty() && !quotes_jwt).then(|| line.chars().take(MAX_ERROR_CHARS).collect())
     }
 }
 
 /// Whether a status says something of the store, and nothing of what was asked.
-fn is_of_the_store(status: StatusCode) -> bool {
-    let of_the_moment =
+fn is_unavailable(status: StatusCode) -> bool {
+    let is_transient =
         [StatusCode::REQUEST_TIMEOUT, StatusCode::PRECONDITION_FAILED, StatusCode::TOO_MANY_REQUESTS].contains(&status);
-    of_the_moment || !status.is_client_error()
+    is_transient || !status.is_client_error()
 }
 
-fn value(body: &[u8]) -> Result<Value, Fault> {
+fn parse_secret(body: &[u8]) -> Result<CredentialValue, VaultError> {
     // The parser's error would quote what it found.
-    let secret: Secret = serde_json::from_slice(body).map_err(|_| Fault::Unusable(ValueError::NoField))?;
-    Value::of_fields(secret.data.data).map_err(Fault::Unusable)
+    let secret: ReadResponse = serde_json::from_slice(body).map_err(|_| VaultError::InvalidValue(InvalidCredentialError::MissingField))?;
+    CredentialValue::from_stored(secret.data.data).map_err(VaultError::InvalidValue)
 }
 
 #[cfg(test)]
@@ -188,22 +188,22 @@ mod tests {
     use super::super::fake;
     use super::*;
 
-    fn read(fields: &str) -> Result<Value, String> {
-        let answer =
+    fn parse_fields(fields: &str) -> Result<CredentialValue, String> {
+        let response =
             format!("{{\"lease_id\": \"\", \"data\": {{\"data\": {fields}, \"metadata\": {{\"version\": 2}}}}}}");
-        value(answer.as_bytes()).map_err(|fault| match fault {
-            Fault::Unusable(error) => error.to_string(),
+        parse_secret(response.as_bytes()).map_err(|error| match error {
+            VaultError::InvalidValue(error) => error.to_string(),
             _ => "another fault".to_owned(),
         })
     }
 
     #[test]
-    fn a_secret_is_the_field_value_or_keys_of_aws_and_no_error_quotes_it() {
-        let text = read(r#"{"value": "s3\"cr3t", "owner": "team"}"#).expect("a text");
+    fn parses_secret_without_quoting_it() {
+        let text = parse_fields(r#"{"value": "s3\"cr3t", "owner": "team"}"#).expect("a text");
         assert_eq!(text.text(), Some(&b"s3\"cr3t"[..]));
-        let keys = read(r#"{"access_key_id": "a", "secret_access_key": "b", "session_token": "c"}"#).expect("keys");
+        let keys = parse_fields(r#"{"access_key_id": "a", "secret_access_key": "b", "session_token": "c"}"#).expect("keys");
         assert!(keys.text().is_none() && keys.keys().is_some_and(|keys| keys.id == "a" && keys.session.is_some()));
-        for (fields, told) in [
+        for (fields, expected) in [
             ("null", "no text in the field"),
             (r#"{"password": "hunter2"}"#, "no text in the field"),
             (r#"{"value": 12345}"#, "no text in the field"),
@@ -213,14 +213,14 @@ mod tests {
             (r#"{"value": "hunter2\r\nX-Evil: 1"}"#, "control character"),
             (r#"{"access_key_id": "a", "secret_access_key": "hunter2\n"}"#, "control character"),
         ] {
-            let said = read(fields).err().unwrap_or_default();
-            assert!(said.contains(told), "{fields}: {said}");
-            assert!(!said.contains("hunter2") && !said.contains("12345"), "{said}");
+            let message = parse_fields(fields).err().unwrap_or_default();
+            assert!(message.contains(expected), "{fields}: {message}");
+            assert!(!message.contains("hunter2") && !message.contains("12345"), "{message}");
         }
     }
 
     #[tokio::test]
-    async fn only_the_store_itself_can_say_that_there_is_no_such_secret() {
+    async fn treats_proxy_errors_as_outage() {
         let (_dir, config) = fake::serve(|path| {
             Some(match path {
                 "/v1/never" => (404, r#"{"errors":[]}"#),
@@ -231,8 +231,8 @@ mod tests {
                 _ => (404, ""),
             })
         });
-        let store = Store::new(&config);
-        for (path, is_said) in [
+        let client = VaultClient::new(&config);
+        for (path, is_rejected) in [
             ("never", true),
             ("deleted", true),
             ("denied", true),
@@ -240,9 +240,9 @@ mod tests {
             ("unrouted", false),
             ("lost", false),
         ] {
-            let fault = store.read(path, None).await.err();
-            assert_eq!(matches!(fault, Some(Fault::Refused(_))), is_said, "{path}");
-            assert_eq!(matches!(fault, Some(Fault::Away(_))), !is_said, "{path}");
+            let error = client.read(path, None).await.err();
+            assert_eq!(matches!(error, Some(VaultError::Rejected(_))), is_rejected, "{path}");
+            assert_eq!(matches!(error, Some(VaultError::Unavailable(_))), !is_rejected, "{path}");
         }
     }
 
@@ -253,7 +253,7 @@ mod tests {
             Some((404, format!(r#"{{"lease_id":"","data":{{"data":null,"metadata":"{metadata}"}}}}"#).leak()))
         });
         for size in ["72000", "1000000"] {
-            assert!(matches!(Store::new(&config).read(size, None).await, Err(Fault::Refused(_))), "{size}");
+            assert!(matches!(VaultClient::new(&config).read(size, None).await, Err(VaultError::Rejected(_))), "{size}");
         }
     }
 
@@ -261,35 +261,35 @@ mod tests {
     async fn denial_counts_when_token_lookup_fails() {
         let (_dir, config) = fake::serve(|path| {
             // No HTTP status has five digits, so the request fails.
-            Some(if path.ends_with(ITSELF) { (10_000, "") } else { (403, r#"{"errors":["permission denied"]}"#) })
+            Some(if path.ends_with(LOOKUP_SELF_PATH) { (10_000, "") } else { (403, r#"{"errors":["permission denied"]}"#) })
         });
-        let outcome = Store::new(&config).read("secret", Some(&HeaderValue::from_static("token"))).await;
-        assert!(matches!(outcome, Err(Fault::Refused(_))));
+        let outcome = VaultClient::new(&config).read("secret", Some(&HeaderValue::from_static("token"))).await;
+        assert!(matches!(outcome, Err(VaultError::Rejected(_))));
     }
 
     #[test]
-    fn what_a_store_says_of_a_refusal_is_one_short_line_without_the_token() {
-        let said = |errors: &[&str]| {
+    fn redacts_and_truncates_error_message() {
+        let message = |errors: &[&str]| {
             let body = serde_json::json!({"errors": errors}).to_string();
-            Refusal::read(body.as_bytes()).expect("a refusal").without("aGVhZA.Y2xhaW1z.c2lnbmVk")
+            ErrorResponse::parse(body.as_bytes()).expect("a refusal").redacted_message("aGVhZA.Y2xhaW1z.c2lnbmVk")
         };
-        let of_time = "error validating token: invalid not before (nbf) claim";
-        assert_eq!(said(&[of_time]).as_deref(), Some(of_time));
+        let nbf_error = "error validating token: invalid not before (nbf) claim";
+        assert_eq!(message(&[nbf_error]).as_deref(), Some(nbf_error));
         assert_eq!(
-            said(&["1 error occurred:\n\t* denied\n\n", "b"]).as_deref(),
+            message(&["1 error occurred:\n\t* denied\n\n", "b"]).as_deref(),
             Some("1 error occurred: * denied ; b")
         );
-        assert_eq!(said(&["bad signature c2lnbmVk"]), None);
-        assert_eq!(said(&[]), None);
-        assert_eq!(said(&["x".repeat(5000).as_str()]).map(|line| line.len()), Some(MAX_SAID));
+        assert_eq!(message(&["bad signature c2lnbmVk"]), None);
+        assert_eq!(message(&[]), None);
+        assert_eq!(message(&["x".repeat(5000).as_str()]).map(|line| line.len()), Some(MAX_ERROR_CHARS));
     }
 
     #[test]
-    fn an_answer_of_a_store_in_trouble_takes_no_value_away() {
-        for (status, is_of_it) in
+    fn classifies_outage_statuses() {
+        for (status, expected) in
             [(307, true), (408, true), (412, true), (429, true), (500, true), (503, true), (400, false), (405, false)]
         {
-            assert_eq!(is_of_the_store(StatusCode::from_u16(status).expect("a status")), is_of_it, "{status}");
+            assert_eq!(is_unavailable(StatusCode::from_u16(status).expect("a status")), expected, "{status}");
         }
     }
 }

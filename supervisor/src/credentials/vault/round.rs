@@ -5,152 +5,152 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nova_daemon::file_watch::EVERY;
+use nova_daemon::file_watch::POLL_INTERVAL;
 
-use super::plan::{Plan, Round};
-use super::question::{Fault, Store};
-use super::session::Session;
-use super::{Key, Known, State, Vault};
-use crate::credentials::{Credential, Value};
+use super::plan::{RefreshSchedule, RefreshRound};
+use super::question::{VaultError, VaultClient};
+use super::session::VaultSession;
+use super::{CacheKey, CacheEntry, Cache, VaultSource};
+use crate::credentials::{Credential, CredentialValue};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 
 /// Questions that are on their way at a time: a far store answers a full node within a second or two.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// A round that takes longer tells what is wrong before its end: with a store that hangs, that is minutes away.
-const LONG: Duration = Duration::from_secs(2);
+const SLOW_ROUND_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Asks for what `endpoints` list, for ever.
-pub(super) async fn follow(vault: &Vault, endpoints: &EndpointTable, identity: Arc<dyn IdentitySource>) {
-    let store = Store::new(&vault.config);
-    let mut session = Session::new(vault.config.login.clone(), identity);
-    let mut state = State::clone(&vault.now.load());
-    let mut plan = Plan::new(vault.config.refresh, Instant::now());
+pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity: Arc<dyn IdentitySource>) {
+    let client = VaultClient::new(&vault.config);
+    let mut session = VaultSession::new(vault.config.login.clone(), identity);
+    let mut cache = Cache::clone(&vault.cache.load());
+    let mut schedule = RefreshSchedule::new(vault.config.refresh, Instant::now());
     loop {
-        let wanted = listed(endpoints);
-        let mut is_new = state.clean(&wanted, vault.config.max_stale);
-        if let Some(round) = plan.next(wanted, &state, Instant::now()) {
-            let missed = ask(vault, &store, &mut session, &round, &mut state).await;
-            plan.ended(&round, &missed, Instant::now());
-            if let Some(renewal) = session.due().filter(|_| state.trouble.is_none()) {
-                plan.not_later_than(renewal);
+        let wanted = listed_keys(endpoints);
+        let mut changed = cache.evict(&wanted, vault.config.max_stale);
+        if let Some(round) = schedule.next(wanted, &cache, Instant::now()) {
+            let failed = fetch_round(vault, &client, &mut session, &round, &mut cache).await;
+            schedule.finish_round(&round, &failed, Instant::now());
+            if let Some(renewal) = session.next_renewal().filter(|_| cache.store_error.is_none()) {
+                schedule.refresh_by(renewal);
             }
-            is_new = true;
+            changed = true;
         }
-        if is_new {
-            vault.publish(&state);
+        if changed {
+            vault.publish(&cache);
         }
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
-            () = vault.changed.notified() => plan.not_later_than(Instant::now()),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = vault.token_changed.notified() => schedule.refresh_by(Instant::now()),
         }
     }
 }
 
 /// The credentials that endpoints of this node list.
-fn listed(endpoints: &EndpointTable) -> BTreeSet<Key> {
-    let mut all = BTreeSet::new();
+fn listed_keys(endpoints: &EndpointTable) -> BTreeSet<CacheKey> {
+    let mut keys = BTreeSet::new();
     for endpoint in endpoints.load().iter() {
         let spec = endpoint.spec();
-        all.extend(spec.credentials.iter().map(|name| Key::of(&spec.workload, name)));
+        keys.extend(spec.credentials.iter().map(|name| CacheKey::new(&spec.workload, name)));
     }
-    all
+    keys
 }
 
 /// Asks for the credentials of a round, and puts answers in force before the next questions. Returns those of which the store said
 /// nothing: what was known of them stays.
-async fn ask(vault: &Vault, store: &Store, session: &mut Session, round: &Round, state: &mut State) -> BTreeSet<Key> {
+async fn fetch_round(vault: &VaultSource, client: &VaultClient, session: &mut VaultSession, round: &RefreshRound, cache: &mut Cache) -> BTreeSet<CacheKey> {
     // A token that cannot be renewed is a trouble too, but used for as long as it counts.
-    let of_token = session.refresh(store).await.map_err(told).err();
-    if of_token.is_some() && session.token().is_none() {
-        state.trouble = of_token;
+    let token_error = session.refresh(client).await.map_err(describe).err();
+    if token_error.is_some() && session.token().is_none() {
+        cache.store_error = token_error;
         return round.keys.iter().cloned().collect();
     }
-    let is_known_to_be_there = !round.is_whole && state.trouble.is_none();
-    let (began, mut trouble) = (tokio::time::Instant::now(), of_token.clone());
-    let (mut silent, mut is_there) = (Vec::new(), false);
-    for some in round.keys.chunks(AT_ONCE) {
+    let was_available = !round.is_full && cache.store_error.is_none();
+    let (started, mut store_error) = (tokio::time::Instant::now(), token_error.clone());
+    let (mut errors, mut is_available) = (Vec::new(), false);
+    for batch in round.keys.chunks(MAX_CONCURRENT_REQUESTS) {
         let token = session.token();
-        let questions = some.iter().map(|key| {
+        let requests = batch.iter().map(|key| {
             let path = key.path(&vault.config.path);
-            async move { store.read(&path, token).await }
+            async move { client.read(&path, token).await }
         });
-        let answers = join_all(questions).await;
-        let mut is_dead = false;
-        for (key, answer) in some.iter().zip(answers) {
-            match state.take(key, answer) {
-                Ok(()) => is_there = true,
-                Err(fault) => {
-                    is_dead |= matches!(fault, Fault::Token);
-                    silent.push((key.clone(), told(fault)));
+        let results = join_all(requests).await;
+        let mut token_invalid = false;
+        for (key, result) in batch.iter().zip(results) {
+            match cache.update(key, result) {
+                Ok(()) => is_available = true,
+                Err(error) => {
+                    token_invalid |= matches!(error, VaultError::InvalidToken);
+                    errors.push((key.clone(), describe(error)));
                 }
             }
         }
-        let of_store = silent.first().filter(|_| !is_there && !is_known_to_be_there);
-        trouble = of_store.map(|(_, problem)| problem.clone()).or_else(|| of_token.clone());
-        if began.elapsed() >= LONG {
-            state.trouble.clone_from(&trouble);
+        let outage = errors.first().filter(|_| !is_available && !was_available);
+        store_error = outage.map(|(_, message)| message.clone()).or_else(|| token_error.clone());
+        if started.elapsed() >= SLOW_ROUND_THRESHOLD {
+            cache.store_error.clone_from(&store_error);
         }
-        vault.publish(state);
-        if is_dead && !is_there {
+        vault.publish(cache);
+        if token_invalid && !is_available {
             // Nobody else would get an answer either.
-            session.forget();
+            session.clear_token();
             break;
         }
     }
-    state.trouble = trouble;
-    let missed = if is_there {
-        silent.iter().map(|(key, _)| key.clone()).collect()
+    cache.store_error = store_error;
+    let failed = if is_available {
+        errors.iter().map(|(key, _)| key.clone()).collect()
     } else {
         round.keys.iter().cloned().collect()
     };
-    if is_there || is_known_to_be_there {
-        silent.into_iter().for_each(|(key, problem)| state.silent(&key, problem));
+    if is_available || was_available {
+        errors.into_iter().for_each(|(key, message)| cache.record_failure(&key, message));
     }
-    missed
+    failed
 }
 
 /// Why there was no answer, for the operator.
-fn told(fault: Fault) -> String {
-    match fault {
-        Fault::Away(problem) | Fault::Refused(problem) => problem,
-        Fault::Token => {
+fn describe(error: VaultError) -> String {
+    match error {
+        VaultError::Unavailable(message) | VaultError::Rejected(message) => message,
+        VaultError::InvalidToken => {
             "it does not know the supervisor's token any more; write a new one if it is in token_file".to_owned()
         }
-        Fault::Unusable(error) => error.to_string(),
+        VaultError::InvalidValue(error) => error.to_string(),
     }
 }
 
-impl State {
+impl Cache {
     /// Takes what the store says of one credential. An error says nothing of it.
-    fn take(&mut self, key: &Key, answer: Result<Value, Fault>) -> Result<(), Fault> {
-        let (before, at) = match self.known.get(key) {
-            Some(known) => (known.value.clone(), known.at),
+    fn update(&mut self, key: &CacheKey, result: Result<CredentialValue, VaultError>) -> Result<(), VaultError> {
+        let (previous, fetched_at) = match self.entries.get(key) {
+            Some(entry) => (entry.value.clone(), entry.fetched_at),
             None => (None, Instant::now()),
         };
-        let known = match answer {
+        let entry = match result {
             Ok(value) => {
-                let value = Some(Arc::new(Credential::new(&key.name, value, before.as_deref())));
-                Known { value, at: Instant::now(), is_missing: false, problem: None }
+                let value = Some(Arc::new(Credential::new(&key.name, value, previous.as_deref())));
+                CacheEntry { value, fetched_at: Instant::now(), is_missing: false, error: None }
             }
-            Err(Fault::Refused(problem)) => {
-                Known { value: None, at: Instant::now(), is_missing: true, problem: Some(problem) }
+            Err(VaultError::Rejected(message)) => {
+                CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error: Some(message) }
             }
-            Err(Fault::Unusable(error)) => {
-                let stays = if before.is_some() { "the old value is used for max_stale" } else { "it cannot be used" };
+            Err(VaultError::InvalidValue(error)) => {
+                let outcome = if previous.is_some() { "the old value is used for max_stale" } else { "it cannot be used" };
                 // This confirms no old value, so that one grows old as if the store were away.
-                Known { value: before, at, is_missing: true, problem: Some(format!("{stays}: {error}")) }
+                CacheEntry { value: previous, fetched_at, is_missing: true, error: Some(format!("{outcome}: {error}")) }
             }
-            Err(fault) => return Err(fault),
+            Err(error) => return Err(error),
         };
-        self.known.insert(key.clone(), known);
+        self.entries.insert(key.clone(), entry);
         Ok(())
     }
 
     /// The store answers others, but not about this one.
-    pub(super) fn silent(&mut self, key: &Key, problem: String) {
-        let nothing = || Known { value: None, at: Instant::now(), is_missing: false, problem: None };
-        self.known.entry(key.clone()).or_insert_with(nothing).problem = Some(format!("no answer: {problem}"));
+    pub(super) fn record_failure(&mut self, key: &CacheKey, message: String) {
+        let empty = || CacheEntry { value: None, fetched_at: Instant::now(), is_missing: false, error: None };
+        self.entries.entry(key.clone()).or_insert_with(empty).error = Some(format!("no answer: {message}"));
     }
 }
 
@@ -162,8 +162,8 @@ mod tests {
     use super::*;
     use crate::identity::{DevCa, DevSource};
 
-    fn key(name: &str) -> Key {
-        Key {
+    fn key(name: &str) -> CacheKey {
+        CacheKey {
             tenant: TenantId::new("t").expect("an id"),
             workload: WorkloadId::new("x").expect("an id"),
             name: name.to_owned(),
@@ -171,82 +171,82 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_is_in_force_while_the_store_still_thinks_about_others() {
+    async fn publishes_values_before_round_ends() {
         let (_dir, config) = fake::serve(|path| {
             let body = r#"{"data": {"data": {"value": "s3cr3t"}}}"#;
             (!path.ends_with("/slow")).then_some((200, body))
         });
-        let (store, vault) = (Store::new(&config), Vault::new(config));
+        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
         let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
-        let mut session = Session::new(vault.config.login.clone(), Arc::new(identity));
-        let mut asked: Vec<Key> = (0..AT_ONCE).map(|number| key(&format!("quick-{number}"))).collect();
-        asked.push(key("slow"));
-        let round = Round { keys: asked, is_whole: true };
-        let mut state = State::default();
+        let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
+        let mut keys: Vec<CacheKey> = (0..MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("quick-{number}"))).collect();
+        keys.push(key("slow"));
+        let round = RefreshRound { keys: keys, is_full: true };
+        let mut cache = Cache::default();
         let first_values = async {
-            while vault.now.load().known.len() < AT_ONCE {
+            while vault.cache.load().entries.len() < MAX_CONCURRENT_REQUESTS {
                 tokio::task::yield_now().await;
             }
         };
         tokio::select! {
             biased;
             () = first_values => {}
-            _ = ask(&vault, &store, &mut session, &round, &mut state) => unreachable!("no value before the end"),
+            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("no value before the end"),
         }
     }
 
     #[tokio::test]
-    async fn paths_in_trouble_keep_no_other_workload_from_its_values() {
+    async fn failing_paths_do_not_block_others() {
         let (_dir, config) = fake::serve(|path| {
             let body = r#"{"data": {"data": {"value": "s3cr3t"}}}"#;
             Some(if path.contains("/bad-") { (429, "") } else { (200, body) })
         });
-        let (store, vault) = (Store::new(&config), Vault::new(config));
+        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
         let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
-        let mut session = Session::new(vault.config.login.clone(), Arc::new(identity));
+        let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
         // More than are asked for at a time, and before the good one.
-        let mut keys: Vec<Key> = (0..2 * AT_ONCE).map(|number| key(&format!("bad-{number:02}"))).collect();
+        let mut keys: Vec<CacheKey> = (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("bad-{number:02}"))).collect();
         keys.push(key("good"));
-        let (round, mut state) = (Round { keys, is_whole: true }, State::default());
-        let missed = ask(&vault, &store, &mut session, &round, &mut state).await;
-        assert_eq!((missed.len(), state.trouble.clone()), (2 * AT_ONCE, None));
-        assert!(state.known[&key("good")].value.is_some());
-        assert!(state.known[&key("bad-00")].problem.is_some() && !state.known[&key("bad-00")].is_missing);
+        let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
+        let failed = fetch_round(&vault, &client, &mut session, &round, &mut cache).await;
+        assert_eq!((failed.len(), cache.store_error.clone()), (2 * MAX_CONCURRENT_REQUESTS, None));
+        assert!(cache.entries[&key("good")].value.is_some());
+        assert!(cache.entries[&key("bad-00")].error.is_some() && !cache.entries[&key("bad-00")].is_missing);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_hangs_is_told_before_it_was_asked_for_everything() {
+    async fn reports_hung_store_early() {
         let (_dir, config) = fake::serve(|_| None);
-        let (store, vault) = (Store::new(&config), Vault::new(config));
+        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
         let identity = DevSource::new(true, DevCa::generate().expect("a CA")).expect("a lab");
-        let mut session = Session::new(vault.config.login.clone(), Arc::new(identity));
-        let keys = (0..2 * AT_ONCE).map(|number| key(&format!("slow-{number}"))).collect();
-        let (round, mut state) = (Round { keys, is_whole: true }, State::default());
-        let told = async {
-            while vault.now.load().trouble.is_none() {
+        let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
+        let keys = (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("slow-{number}"))).collect();
+        let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
+        let reported = async {
+            while vault.cache.load().store_error.is_none() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
         tokio::select! {
             biased;
-            () = told => {}
-            _ = ask(&vault, &store, &mut session, &round, &mut state) => unreachable!("nobody was told before the end"),
+            () = reported => {}
+            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("nobody was told before the end"),
         }
     }
 
     #[test]
-    fn an_answer_that_cannot_be_used_does_not_keep_the_old_value_young() {
+    fn invalid_value_does_not_refresh_age() {
         let key = key("db");
-        let mut state = State::default();
-        let mut take = |text: &str| {
-            let answer = Value::parse(text.as_bytes()).map_err(Fault::Unusable);
-            assert!(state.take(&key, answer).is_ok());
-            state.known[&key].clone()
+        let mut cache = Cache::default();
+        let mut update = |text: &str| {
+            let result = CredentialValue::parse(text.as_bytes()).map_err(VaultError::InvalidValue);
+            assert!(cache.update(&key, result).is_ok());
+            cache.entries[&key].clone()
         };
-        let good = take("s3cr3t");
-        let bad = take("");
-        assert!(bad.value.is_some() && bad.problem.is_some());
-        assert_eq!(bad.at, good.at);
-        assert!(take("s3cr3t").at > good.at);
+        let good = update("s3cr3t");
+        let bad = update("");
+        assert!(bad.value.is_some() && bad.error.is_some());
+        assert_eq!(bad.fetched_at, good.fetched_at);
+        assert!(update("s3cr3t").fetched_at > good.fetched_at);
     }
 }

@@ -9,7 +9,7 @@ use nova_model::{Backend, HealthCheck, Port};
 use tokio::io::AsyncWriteExt;
 
 use crate::endpoint::EndpointSpec;
-use crate::net::guest::{LinkPorts, Unwell};
+use crate::net::guest::{AppConnector, HealthFailure};
 use crate::protocol::proxy_v2;
 use crate::reason::Reason;
 
@@ -17,11 +17,11 @@ use crate::reason::Reason;
 ///
 /// # Errors
 /// Why the app is not healthy.
-pub async fn health(links: &LinkPorts, spec: &EndpointSpec, port: &Port, timeout: Duration) -> Result<(), Unwell> {
+pub async fn check_health(links: &AppConnector, spec: &EndpointSpec, port: &Port, timeout: Duration) -> Result<(), HealthFailure> {
     tokio::time::timeout(timeout, check(links, spec, port)).await.unwrap_or(Err(Reason::UpstreamTimeout.into()))
 }
 
-async fn check(links: &LinkPorts, spec: &EndpointSpec, port: &Port) -> Result<(), Unwell> {
+async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthFailure> {
     let mut stream = links.probe(spec, &port.target).await?;
     if port.proxy_v2 {
         // An app that expects the header takes no connection without one.

@@ -4,28 +4,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::conn::body::Inbound;
-use crate::dial::{Needs, Pools, Speaks};
-use crate::endpoint::quota::Quota;
+use crate::conn::body::InboundBody;
+use crate::dial::{ConnectionRequirements, Pools, UpstreamProtocol};
+use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::table::tests::endpoint;
 
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const NO_MORE_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
 /// `:status: 200` and the end of stream 1.
-const ANSWER: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
+const RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
 
-fn call() -> (Request<RequestBody>, Rc<Meter>) {
-    let (body, meter) = RequestBody::new(Inbound::Empty);
+fn grpc_request() -> (Request<RequestBody>, Rc<RequestBodyMeter>) {
+    let (body, meter) = RequestBody::new(InboundBody::Empty);
     let request = Request::post("/a.b/C").header("host", "a").header("content-type", "application/grpc");
     (request.body(body).expect("a request"), meter)
 }
 
 /// Hears nothing.
-fn nobody(_: http::StatusCode, _: &http::HeaderMap) {}
+fn ignore_interim(_: http::StatusCode, _: &http::HeaderMap) {}
 
 /// Reads frames up to the next HEADERS.
-async fn until_head(app: &mut TcpStream) {
+async fn read_until_headers(app: &mut TcpStream) {
     loop {
         let mut head = [0; 9];
         app.read_exact(&mut head).await.expect("a frame");
@@ -38,39 +38,39 @@ async fn until_head(app: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn a_call_that_got_its_place_when_the_app_allowed_no_more_ends_long_before_its_own_deadline() {
+async fn times_out_early_at_zero_stream_limit() {
     let local = tokio::task::LocalSet::new();
-    let talking = async {
+    let scenario = async {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let addr = listener.local_addr().expect("bound");
         let pool =
-            Pools::default().own((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), Speaks::Http2, Limits::default());
-        let quota = Quota::new(&endpoint("a", "10.0.0.1", 3));
-        let needs = Needs { quota: &quota, once: false, after: None };
+            Pools::default().new_private((&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1), UpstreamProtocol::Http2, MessageLimits::default());
+        let quota = UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3));
+        let needs = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
         let mut first = pool.open(needs, dial).await.expect("open");
         let (mut app, _) = listener.accept().await.expect("a caller");
         app.write_all(&SETTINGS).await.expect("sent");
-        let (request, meter) = call();
-        let asking = send(&mut first, request, &nobody, (&meter, Duration::from_hours(1)), false);
-        let answering = async {
+        let (request, meter) = grpc_request();
+        let sending = send(&mut first, request, &ignore_interim, (&meter, Duration::from_hours(1)), false);
+        let responding = async {
             app.read_exact(&mut [0; 24]).await.expect("the preface");
-            until_head(&mut app).await;
-            app.write_all(&ANSWER).await.expect("sent");
+            read_until_headers(&mut app).await;
+            app.write_all(&RESPONSE).await.expect("sent");
         };
-        assert!(tokio::join!(asking, answering).0.is_ok());
+        assert!(tokio::join!(sending, responding).0.is_ok());
         // The second call has its place; before it is sent, the app allows no more streams.
-        let mut second = pool.take(needs).expect("a place");
+        let mut second = pool.checkout(needs).expect("a place");
         app.write_all(&NO_MORE_STREAMS).await.expect("sent");
-        while pool.take(needs).is_some() {
+        while pool.checkout(needs).is_some() {
             tokio::task::yield_now().await;
         }
-        let (request, meter) = call();
-        let began = Instant::now();
-        let sent = send(&mut second, request, &nobody, (&meter, Duration::from_hours(1)), true).await;
+        let (request, meter) = grpc_request();
+        let started = Instant::now();
+        let sent = send(&mut second, request, &ignore_interim, (&meter, Duration::from_hours(1)), true).await;
         assert!(matches!(sent, Err(SendFailure::Failed(Reason::UpstreamTimeout, ""))));
         // The call's own deadline is far beyond the timeout of this test.
-        assert!(began.elapsed() >= SHUT_TIME, "{:?}", began.elapsed());
+        assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());
     };
-    local.run_until(tokio::time::timeout(Duration::from_secs(60), talking)).await.expect("in time");
+    local.run_until(tokio::time::timeout(Duration::from_secs(60), scenario)).await.expect("in time");
 }

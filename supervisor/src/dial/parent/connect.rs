@@ -10,46 +10,46 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use super::{Files, Parent};
+use super::{ProxyFiles, ParentProxy};
 use crate::dial::DialFailure;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
-use crate::tls::HandshakeFailure;
+use crate::tls::HandshakeError;
 
 /// For TLS to the proxy, its own dial, and its answer: proxies wait for the destination before they answer.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest head of an answer.
-const MAX_HEAD: usize = 16 * 1024;
+const MAX_HEAD_LEN: usize = 16 * 1024;
 /// Most header fields in that head.
-const MAX_FIELDS: usize = 64;
+const MAX_HEADERS: usize = 64;
 
 /// Asks `parent`, to which `stream` leads, for a tunnel to `host`:`port`.
 ///
 /// # Errors
 /// [`DialFailure`] with the reason for the record.
-pub(in crate::dial) async fn through(
-    parent: &Parent,
+pub(in crate::dial) async fn open_tunnel(
+    parent: &ParentProxy,
     stream: Stream,
     addr: SocketAddr,
     host: &str,
     port: u16,
 ) -> Result<Stream, DialFailure> {
     let files = parent.current.load_full();
-    let asking = async {
-        let mut stream = secure(parent, &files, stream).await?;
-        ask(&mut stream, &files, host, port).await?;
+    let handshake = async {
+        let mut stream = connect_tls(parent, &files, stream).await?;
+        send_connect(&mut stream, &files, host, port).await?;
         Ok(stream)
     };
-    let asked = tokio::time::timeout(DEADLINE, asking).await.unwrap_or(Err(Refused::Timeout));
-    asked.map_err(|refused| {
-        tracing::debug!(proxy = parent.name(), %addr, why = refused.detail(), "no tunnel through the proxy");
-        DialFailure::at(refused.reason(), addr).detailed(refused.detail())
+    let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
+    result.map_err(|error| {
+        tracing::debug!(proxy = parent.name(), %addr, why = error.detail(), "no tunnel through the proxy");
+        DialFailure::for_addr(error.reason(), addr).with_detail(error.detail())
     })
 }
 
 /// Why there is no tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refused {
+enum TunnelError {
     /// 407: it wants a login, or another one.
     Login,
     /// 403.
@@ -65,7 +65,7 @@ enum Refused {
     Timeout,
 }
 
-impl Refused {
+impl TunnelError {
     const fn detail(self) -> &'static str {
         match self {
             Self::Login => "proxy_login",
@@ -86,34 +86,34 @@ impl Refused {
     }
 }
 
-async fn secure(parent: &Parent, files: &Files, stream: Stream) -> Result<Stream, Refused> {
+async fn connect_tls(parent: &ParentProxy, files: &ProxyFiles, stream: Stream) -> Result<Stream, TunnelError> {
     let Some(config) = &files.tls else { return Ok(stream) };
-    let name = ServerName::try_from(parent.url().host.as_str().to_owned()).map_err(|_| Refused::Identity)?;
+    let name = ServerName::try_from(parent.url().host.as_str().to_owned()).map_err(|_| TunnelError::Identity)?;
     match TlsConnector::from(Arc::clone(config)).connect(name, stream).await {
         Ok(tls) => Ok(Stream::TlsClient(Box::new(tls), None)),
-        Err(error) if HandshakeFailure::from_io(&error) == HandshakeFailure::Closed => Err(Refused::Closed),
-        Err(_) => Err(Refused::Identity),
+        Err(error) if HandshakeError::from_io(&error) == HandshakeError::Closed => Err(TunnelError::Closed),
+        Err(_) => Err(TunnelError::Identity),
     }
 }
 
-async fn ask(stream: &mut Stream, files: &Files, host: &str, port: u16) -> Result<(), Refused> {
-    let request = request(files, host, port);
+async fn send_connect(stream: &mut Stream, files: &ProxyFiles, host: &str, port: u16) -> Result<(), TunnelError> {
+    let request = connect_request(files, host, port);
     let sent = async {
         stream.write_all(&request).await?;
         stream.flush().await
     };
-    sent.await.map_err(|_| Refused::Closed)?;
+    sent.await.map_err(|_| TunnelError::Closed)?;
     let head = read_head(stream).await?;
-    match status(&head).ok_or(Refused::Malformed)? {
+    match parse_status(&head).ok_or(TunnelError::Malformed)? {
         200..=299 => Ok(()),
-        407 => Err(Refused::Login),
-        403 => Err(Refused::Forbidden),
-        300..=599 => Err(Refused::Status),
-        _ => Err(Refused::Malformed),
+        407 => Err(TunnelError::Login),
+        403 => Err(TunnelError::Forbidden),
+        300..=599 => Err(TunnelError::Status),
+        _ => Err(TunnelError::Malformed),
     }
 }
 
-fn request(files: &Files, host: &str, port: u16) -> Zeroizing<Vec<u8>> {
+fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u8>> {
     let authority = if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -133,29 +133,29 @@ fn request(files: &Files, host: &str, port: u16) -> Zeroizing<Vec<u8>> {
 }
 
 /// Reads byte by byte, once per tunnel: bytes behind the head are the destination's, and could not be put back.
-async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, Refused> {
+async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() == MAX_HEAD {
-            return Err(Refused::Malformed);
+        if head.len() == MAX_HEAD_LEN {
+            return Err(TunnelError::Malformed);
         }
         match stream.read_u8().await {
             Ok(byte) => head.push(byte),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(Refused::Malformed),
-            Err(_) => return Err(Refused::Closed),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(TunnelError::Malformed),
+            Err(_) => return Err(TunnelError::Closed),
         }
         // Anything else is no answer of HTTP, and may never end.
         if !head.starts_with(b"HTTP/1.".get(..head.len().min(7)).unwrap_or_default()) {
-            return Err(Refused::Malformed);
+            return Err(TunnelError::Malformed);
         }
     }
     Ok(head)
 }
 
 /// The status code of a whole head; `None` if it is not one.
-fn status(head: &[u8]) -> Option<u16> {
-    let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
-    let mut response = httparse::Response::new(&mut fields);
+fn parse_status(head: &[u8]) -> Option<u16> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
     let parsed = response.parse(head).ok()?;
     response.code.filter(|_| parsed.is_complete())
 }
@@ -165,20 +165,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_is_whole_or_says_nothing() {
-        assert_eq!(status(b"HTTP/1.1 200 OK\r\n\r\n"), Some(200));
-        assert_eq!(status(b"HTTP/1.0 407 Proxy Authentication Required\r\nA: b\r\n\r\n"), Some(407));
+    fn parses_only_complete_head() {
+        assert_eq!(parse_status(b"HTTP/1.1 200 OK\r\n\r\n"), Some(200));
+        assert_eq!(parse_status(b"HTTP/1.0 407 Proxy Authentication Required\r\nA: b\r\n\r\n"), Some(407));
         for bad in [&b"HTTP/1.1 200 OK\r\n"[..], b"HTTP/2 200\r\n\r\n", b"HTTP/1.1 20\r\n\r\n", b"SSH-2.0-x\r\n\r\n"] {
-            assert_eq!(status(bad), None);
+            assert_eq!(parse_status(bad), None);
         }
         let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(65));
-        assert_eq!(status(many.as_bytes()), None);
+        assert_eq!(parse_status(many.as_bytes()), None);
     }
 
     #[test]
-    fn literals_of_ipv6_stand_in_brackets() {
-        let files = Files { tls: None, login: None };
-        let text = |host| String::from_utf8(request(&files, host, 443).to_vec()).expect("text");
+    fn brackets_ipv6_literals() {
+        let files = ProxyFiles { tls: None, login: None };
+        let text = |host| String::from_utf8(connect_request(&files, host, 443).to_vec()).expect("text");
         assert!(text("2001:db8::1").starts_with("CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\n"));
         assert!(text("a.test").ends_with("Host: a.test:443\r\n\r\n"));
     }

@@ -5,19 +5,19 @@ use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
 /// Longest line in bytes; a file with a longer one is no login.
-const MAX_LINE: usize = 512;
+const MAX_LINE_LEN: usize = 512;
 
 /// `user:password` in the form in which it is sent. It has no Debug, and is overwritten when it is dropped.
-pub(super) struct Login(Zeroizing<Vec<u8>>);
+pub(super) struct ProxyLogin(Zeroizing<Vec<u8>>);
 
-impl Login {
+impl ProxyLogin {
     /// Reads the one line of a file. The line break at its end may be missing.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let line = text.strip_suffix(b"\n").unwrap_or(text);
         let line = line.strip_suffix(b"\r").unwrap_or(line);
-        let visible = std::str::from_utf8(line).is_ok_and(|line| !line.chars().any(char::is_control));
-        let has_user = line.iter().position(|byte| *byte == b':').is_some_and(|at| at > 0);
-        if line.len() > MAX_LINE || !visible || !has_user {
+        let is_printable = std::str::from_utf8(line).is_ok_and(|line| !line.chars().any(char::is_control));
+        let has_user = line.iter().position(|byte| *byte == b':').is_some_and(|colon| colon > 0);
+        if line.len() > MAX_LINE_LEN || !is_printable || !has_user {
             return None;
         }
         // One allocation: a growing buffer would leave copies behind.
@@ -37,8 +37,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_one_line_with_a_user() {
-        let encoded = |text: &[u8]| Login::parse(text).map(|login| login.encoded().to_vec());
+    fn requires_single_line_with_user() {
+        let encoded = |text: &[u8]| ProxyLogin::parse(text).map(|login| login.encoded().to_vec());
         for good in [&b"user:pass"[..], b"user:pass\n", b"user:pass\r\n"] {
             assert_eq!(encoded(good).as_deref(), Some(&b"dXNlcjpwYXNz"[..]));
         }

@@ -19,26 +19,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
-use nova_daemon::part::Part;
+use nova_daemon::part::Component;
 use nova_daemon::{causes, file_watch};
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 use rustls::ClientConfig;
 
-use super::resolve::Sources;
+use super::resolve::SourceAddrs;
 use super::{DialFailure, Dialer};
-use crate::config::{Direct, EgressConfig, ProxyConfig, ProxyUrl};
+use crate::config::{ProxyBypass, EgressConfig, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::reason::Reason;
-use crate::tls::{ALPN_HTTP1, ExternalRoots, Versions, client_config_for_external};
+use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
-pub(super) use self::connect::through;
-use self::login::Login;
+pub(super) use self::connect::open_tunnel;
+use self::login::ProxyLogin;
 
 /// Why a proxy cannot be used as configured.
 #[derive(Debug, thiserror::Error)]
-pub enum ParentError {
+pub enum ParentProxyError {
     /// One of its files cannot be used.
     #[error("proxy {name}")]
     File {
@@ -69,88 +69,88 @@ pub enum ParentError {
 
 /// All proxies of the node.
 #[derive(Default)]
-pub struct Parents {
-    by_name: BTreeMap<String, Arc<Parent>>,
-    of_node: Option<Arc<Parent>>,
-    direct: Vec<Direct>,
+pub struct ParentProxies {
+    by_name: BTreeMap<String, Arc<ParentProxy>>,
+    default: Option<Arc<ParentProxy>>,
+    direct: Vec<ProxyBypass>,
 }
 
 /// One proxy. When its files change, they are read again.
-pub struct Parent {
+pub struct ParentProxy {
     config: ProxyConfig,
-    current: ArcSwap<Files>,
+    current: ArcSwap<ProxyFiles>,
     /// Grows with every change of the files, so that older connections are not used again.
     version: AtomicU64,
 }
 
 /// What a proxy's files say.
-struct Files {
+struct ProxyFiles {
     tls: Option<Arc<ClientConfig>>,
-    login: Option<Login>,
+    login: Option<ProxyLogin>,
 }
 
-impl Parents {
+impl ParentProxies {
     /// Reads the files of all proxies.
     ///
     /// # Errors
     /// That of the first proxy that cannot be used.
-    pub fn open(config: &EgressConfig) -> Result<Self, ParentError> {
-        let open = |config: &ProxyConfig| Ok((config.name.clone(), Arc::new(Parent::open(config)?)));
+    pub fn open(config: &EgressConfig) -> Result<Self, ParentProxyError> {
+        let open = |config: &ProxyConfig| Ok((config.name.clone(), Arc::new(ParentProxy::open(config)?)));
         let by_name: BTreeMap<_, _> = config.proxies.iter().map(open).collect::<Result<_, _>>()?;
-        let of_node = config.proxy.as_ref().and_then(|name| by_name.get(name).cloned());
-        Ok(Self { by_name, of_node, direct: config.direct.clone() })
+        let default = config.proxy.as_ref().and_then(|name| by_name.get(name).cloned());
+        Ok(Self { by_name, default, direct: config.direct.clone() })
     }
 
     /// What a supervisor with these proxies can do for rules.
     #[must_use]
-    pub fn abilities(&self) -> Vec<Arc<str>> {
+    pub fn features(&self) -> Vec<Arc<str>> {
         if self.by_name.is_empty() { Vec::new() } else { vec!["via".into()] }
     }
 
     /// All proxies.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Parent>> {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<ParentProxy>> {
         self.by_name.values()
     }
 
     /// The proxy on the way to a destination, if there is one.
-    pub(super) fn towards(&self, target: &EgressTarget, host: &str) -> NextHop<'_> {
-        let node = || self.of_node.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Through);
+    pub(super) fn next_hop(&self, target: &EgressTarget, host: &str) -> NextHop<'_> {
+        let default_hop = || self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy);
         match target {
             EgressTarget::Workload { .. } => NextHop::Direct,
             EgressTarget::External { via: Some(name), .. } => {
-                self.by_name.get(name).map_or(NextHop::Unknown, NextHop::Through)
+                self.by_name.get(name).map_or(NextHop::Unknown, NextHop::Proxy)
             }
-            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => node(),
+            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => default_hop(),
         }
     }
 
     fn is_direct(&self, host: &str) -> bool {
-        Host::parse(host).is_ok_and(|host| self.direct.iter().any(|direct| direct.covers(&host)))
+        Host::parse(host).is_ok_and(|host| self.direct.iter().any(|direct| direct.matches(&host)))
     }
 }
 
 impl Dialer {
     /// The addresses of `parent`. The destination is checked first, since the proxy would dial whatever it is told: an
     /// address as always, but of a name only the name itself, not the addresses that it leads to.
-    pub(super) async fn addresses_of(
+    pub(super) async fn resolve_proxy(
         &self,
-        parent: &Parent,
+        parent: &ParentProxy,
         (host, port): (&str, u16),
         target: &EgressTarget,
         caller: &Endpoint,
-        sources: Sources,
+        sources: SourceAddrs,
     ) -> Result<Vec<SocketAddr>, DialFailure> {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
-            self.addresses(host, port, target, caller, sources, &mut None).await?;
+            self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
         } else {
-            Self::may_tell(parent.name(), host, target, caller).await?;
+            Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
         let url = parent.url();
         // A proxy of the configuration may have a private address, like one that a rule names; never an own listener.
-        let anywhere = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
-        let found = self.addresses(url.host.as_str(), url.port, &anywhere, caller, sources, &mut None).await;
-        found.map_err(|failure| match failure.reason {
-            Reason::ResolveFailed => DialFailure::because(Reason::UpstreamProxy, UNRESOLVED),
+        let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
+        let resolved = self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
+        resolved.map_err(|failure| match failure.reason {
+            Reason::ResolveFailed => DialFailure::from_detail(Reason::UpstreamProxy, UNRESOLVED),
             Reason::AddressForbidden => DialFailure { reason: Reason::UpstreamProxy, detail: FORBIDDEN, ..failure },
             _ => failure,
         })
@@ -175,25 +175,25 @@ pub(super) fn unreachable(failure: DialFailure) -> DialFailure {
 /// How a destination is reached.
 pub(super) enum NextHop<'a> {
     Direct,
-    Through(&'a Arc<Parent>),
+    Proxy(&'a Arc<ParentProxy>),
     /// Its rule names a proxy that this node does not have.
     Unknown,
 }
 
 impl<'a> NextHop<'a> {
     /// The proxy, if the way leads through one.
-    pub(super) fn parent(self) -> Result<Option<&'a Arc<Parent>>, DialFailure> {
+    pub(super) fn parent(self) -> Result<Option<&'a Arc<ParentProxy>>, DialFailure> {
         match self {
             Self::Direct => Ok(None),
-            Self::Through(parent) => Ok(Some(parent)),
-            Self::Unknown => Err(DialFailure::because(Reason::UpstreamProxy, UNKNOWN)),
+            Self::Proxy(parent) => Ok(Some(parent)),
+            Self::Unknown => Err(DialFailure::from_detail(Reason::UpstreamProxy, UNKNOWN)),
         }
     }
 }
 
-impl Parent {
-    fn open(config: &ProxyConfig) -> Result<Self, ParentError> {
-        let current = ArcSwap::from_pointee(Files::read(config)?);
+impl ParentProxy {
+    fn open(config: &ProxyConfig) -> Result<Self, ParentProxyError> {
+        let current = ArcSwap::from_pointee(ProxyFiles::read(config)?);
         Ok(Self { config: config.clone(), current, version: AtomicU64::new(0) })
     }
 
@@ -212,45 +212,45 @@ impl Parent {
     }
 }
 
-impl Part for Parent {
+impl Component for ParentProxy {
     fn name(&self) -> String {
         format!("proxy {}", self.config.name)
     }
 
-    fn files(&self) -> file_watch::Versions {
+    fn watched_files(&self) -> file_watch::FileVersions {
         file_watch::versions(self.config.ca.iter().chain(&self.config.credential).cloned())
     }
 
     fn reload(&self) -> Result<(), String> {
-        let read = Files::read(&self.config);
+        let result = ProxyFiles::read(&self.config);
         let new =
-            read.map_err(|error| format!("what was read before stays in force: {}", causes::on_one_line(&error)))?;
+            result.map_err(|error| format!("what was read before stays in force: {}", causes::format_error_chain(&error)))?;
         self.current.store(Arc::new(new));
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
     }
 }
 
-impl Files {
-    fn read(config: &ProxyConfig) -> Result<Self, ParentError> {
+impl ProxyFiles {
+    fn read(config: &ProxyConfig) -> Result<Self, ParentProxyError> {
         let name = || config.name.clone();
-        let failed = |source| ParentError::File { name: name(), source };
+        let file_error = |source| ParentProxyError::File { name: name(), source };
         let tls = if config.url.tls {
             let roots = match &config.ca {
                 None => ExternalRoots::Web,
-                Some(path) => ExternalRoots::Custom(Arc::new(RootSet::read(path).map_err(failed)?)),
+                Some(path) => ExternalRoots::Custom(Arc::new(RootSet::read(path).map_err(file_error)?)),
             };
-            let config = client_config_for_external(&roots, &[ALPN_HTTP1], Versions::Tls12Too);
-            Some(config.map_err(|source| ParentError::Roots { name: name(), source })?)
+            let config = client_config_for_external(&roots, &[ALPN_HTTP1], TlsVersions::Tls12And13);
+            Some(config.map_err(|source| ParentProxyError::Roots { name: name(), source })?)
         } else {
             None
         };
         let login = match &config.credential {
             None => None,
             Some(path) => {
-                let text = crate::identity::read_secret(path).map_err(failed)?;
-                let login = Login::parse(&text);
-                Some(login.ok_or_else(|| ParentError::Login { name: name(), path: path.clone() })?)
+                let text = crate::identity::read_secret(path).map_err(file_error)?;
+                let login = ProxyLogin::parse(&text);
+                Some(login.ok_or_else(|| ParentProxyError::Login { name: name(), path: path.clone() })?)
             }
         };
         Ok(Self { tls, login })

@@ -9,15 +9,15 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::GeneralName;
 
 use super::PodCa;
-use crate::identity::disk::{Access, name, read};
+use crate::identity::disk::{FileAccess, display_path, read};
 use crate::identity::leaf::{self, parse_certificate};
-use crate::identity::signing::{EcKey, issuer_of};
+use crate::identity::signing::{EcKey, load_issuer};
 use crate::identity::{IdentityError, pem};
 
 /// Host name for the proof that an intermediate can be used, where any name may be.
-const PROBE: &str = "probe.nova";
+const PROBE_HOST: &str = "probe.nova";
 /// Life of the certificates that the proof makes.
-const PROBE_LIFE: Duration = Duration::from_secs(60);
+const PROBE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// An intermediate and its root, as read from files.
 pub(super) struct Intermediate {
@@ -32,24 +32,24 @@ pub(super) struct Intermediate {
 impl Intermediate {
     /// `chain` holds the intermediate first and a self-signed root last, `key` is the intermediate's.
     pub(super) fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
-        let what = name(chain);
-        let unusable = |problem| IdentityError::Intermediate { what: what.clone(), problem };
-        let mut certificates = pem::certificates(&what, &read(chain, Access::Public)?)?;
-        let secret = pem::private_key(&name(key), &read(key, Access::Secret)?)?;
-        let key = EcKey::from_pkcs8(&secret).map_err(unusable)?;
+        let origin = display_path(chain);
+        let invalid = |reason| IdentityError::Intermediate { origin: origin.clone(), reason };
+        let mut certificates = pem::certificates(&origin, &read(chain, FileAccess::Public)?)?;
+        let secret = pem::private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
+        let key = EcKey::from_pkcs8(&secret).map_err(invalid)?;
         let root = certificates.pop().filter(|_| !certificates.is_empty());
-        let root = root.ok_or_else(|| unusable("it holds one certificate only".to_owned()))?;
+        let root = root.ok_or_else(|| invalid("it holds one certificate only".to_owned()))?;
         if !is_self_issued(&root) {
-            return Err(unusable("its last certificate is not a root".to_owned()));
+            return Err(invalid("its last certificate is not a root".to_owned()));
         }
-        let (issuer, end) = issuer_of(&certificates[0], key).map_err(unusable)?;
-        let not_after = certificates.iter().chain([&root]).filter_map(leaf::not_after).fold(end, Ord::min);
+        let (issuer, issuer_expiry) = load_issuer(&certificates[0], key).map_err(invalid)?;
+        let not_after = certificates.iter().chain([&root]).filter_map(leaf::not_after).fold(issuer_expiry, Ord::min);
         if not_after <= SystemTime::now() {
-            return Err(unusable("one of its certificates has ended".to_owned()));
+            return Err(invalid("one of its certificates has ended".to_owned()));
         }
-        let above = Self { issuer, chain: certificates, root, not_after };
-        above.prove().map_err(|error| unusable(format!("what it signs does not verify ({error})")))?;
-        Ok(above)
+        let intermediate = Self { issuer, chain: certificates, root, not_after };
+        intermediate.self_test().map_err(|error| invalid(format!("what it signs does not verify ({error})")))?;
+        Ok(intermediate)
     }
 
     pub(super) fn issuer(&self) -> &Issuer<'static, EcKey> {
@@ -69,26 +69,26 @@ impl Intermediate {
     }
 
     /// Makes a CA and a leaf once and verifies them as a client does: what is wrong with an intermediate shows here.
-    fn prove(&self) -> Result<(), String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let host = self.chain.iter().chain([&self.root]).find_map(permitted).unwrap_or_else(|| PROBE.to_owned());
+    fn self_test(&self) -> Result<(), String> {
+        let message = |error: &dyn std::fmt::Display| error.to_string();
+        let host = self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());
         let names = BTreeSet::from([host.clone()]);
         let ca =
-            PodCa::make(Some(self), PROBE_LIFE, "probe", &names, SystemTime::now()).map_err(|error| text(&error))?;
-        let leaf = ca.issue(&host).map_err(|error| text(&error))?;
-        let (leaf, between) = leaf.certified_key.cert.split_first().ok_or("no certificate")?;
-        let anchor = webpki::anchor_from_trusted_cert(&ca.trust).map_err(|error| text(&error))?;
-        let leaf = webpki::EndEntityCert::try_from(leaf).map_err(|error| text(&error))?;
+            PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now()).map_err(|error| message(&error))?;
+        let leaf = ca.issue(&host).map_err(|error| message(&error))?;
+        let (leaf, intermediates) = leaf.certified_key.cert.split_first().ok_or("no certificate")?;
+        let anchor = webpki::anchor_from_trusted_cert(&ca.trust_anchor).map_err(|error| message(&error))?;
+        let leaf = webpki::EndEntityCert::try_from(leaf).map_err(|error| message(&error))?;
         let usage = webpki::KeyUsage::server_auth();
         let algorithms = webpki::ALL_VERIFICATION_ALGS;
-        leaf.verify_for_usage(algorithms, &[anchor], between, UnixTime::now(), usage, None, None)
-            .map_err(|error| text(&error))?;
+        leaf.verify_for_usage(algorithms, &[anchor], intermediates, UnixTime::now(), usage, None, None)
+            .map_err(|error| message(&error))?;
         Ok(())
     }
 }
 
 /// A host that a CA may vouch for, if it is constrained to some names.
-fn permitted(certificate: &CertificateDer<'_>) -> Option<String> {
+fn permitted_host(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse_certificate(certificate).ok()?;
     let constraints = parsed.name_constraints().ok()??.value;
     constraints.permitted_subtrees.iter().flatten().find_map(|subtree| match subtree.base {

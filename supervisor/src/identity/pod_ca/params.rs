@@ -12,14 +12,14 @@ use crate::identity::IdentityError;
 use crate::identity::signing::{random_hex, set_validity};
 
 /// The least names that cover all: a suffix covers its own name too, since name constraints know no other form.
-pub(super) fn bases(names: &BTreeSet<String>) -> BTreeSet<String> {
+pub(super) fn minimal_subtrees(names: &BTreeSet<String>) -> BTreeSet<String> {
     let plain: BTreeSet<String> = names.iter().map(|name| name.trim_start_matches("*.").to_owned()).collect();
     let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
-    let is_needed = |name: &&String| !parent(name).is_some_and(|parent| is_below_any(&plain, &parent));
+    let is_needed = |name: &&String| !parent(name).is_some_and(|parent| is_in_any_subtree(&plain, &parent));
     plain.iter().filter(is_needed).cloned().collect()
 }
 
-pub(super) fn is_below_any(names: &BTreeSet<String>, host: &str) -> bool {
+pub(super) fn is_in_any_subtree(names: &BTreeSet<String>, host: &str) -> bool {
     let mut rest = Some(host);
     while let Some(name) = rest {
         if names.contains(name) {
@@ -39,7 +39,7 @@ pub(super) fn ca_params(
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "nova interception");
-    params.distinguished_name.push(DnType::CommonName, format!("{} {}", shortened(workload), random_hex()?));
+    params.distinguished_name.push(DnType::CommonName, format!("{} {}", truncate_name(workload), random_hex()?));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -57,7 +57,7 @@ pub(super) fn ca_params(
 }
 
 /// A common name has room for 64 characters.
-fn shortened(workload: &str) -> String {
+fn truncate_name(workload: &str) -> String {
     workload.chars().take(48).collect()
 }
 

@@ -19,9 +19,9 @@ use crate::identity::{
 };
 
 /// As SPIRE's default.
-const SVID_LIFE: Duration = Duration::from_secs(3600);
+const SVID_LIFETIME: Duration = Duration::from_secs(3600);
 /// Time between two looks for SVIDs whose life is half over.
-const LOOK_EVERY: Duration = Duration::from_mins(1);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 /// An embedded CA as identity source.
 pub struct DevSource {
@@ -54,40 +54,40 @@ impl DevSource {
     ///
     /// # Errors
     /// When it asks for any identity but the one that this source issues to it.
-    pub fn issue(&self, who: &IdentityRequest) -> Result<Svid, IdentityError> {
-        let issues = spiffe_id(DEV_TRUST_DOMAIN, &who.tenant, &who.workload).map_err(IdentityError::TrustDomain)?;
-        if who.spiffe_id != issues {
-            return Err(IdentityError::NotDevIdentity { asked: who.spiffe_id.clone(), issues });
+    pub fn issue(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
+        let expected = spiffe_id(DEV_TRUST_DOMAIN, &request.tenant, &request.workload).map_err(IdentityError::TrustDomain)?;
+        if request.spiffe_id != expected {
+            return Err(IdentityError::NotDevIdentity { requested: request.spiffe_id.clone(), issued: expected });
         }
-        let issued = self.ca.issue(&who.spiffe_id, &who.dns_name(), SVID_LIFE)?;
-        Svid::load("the dev CA's certificate", issued.chain.clone(), issued.key_der(), &who.spiffe_id, &self.roots)
+        let issued = self.ca.issue(&request.spiffe_id, &request.dns_name(), SVID_LIFETIME)?;
+        Svid::load("the dev CA's certificate", issued.chain.clone(), issued.key_der(), &request.spiffe_id, &self.roots)
     }
 
-    fn state(&self, who: &IdentityRequest) -> SvidState {
-        match self.issue(who) {
-            Ok(svid) => SvidState::Ready { svid, refused: None },
-            Err(error) => SvidState::Pending(causes::on_one_line(&error)),
+    fn issue_state(&self, request: &IdentityRequest) -> SvidState {
+        match self.issue(request) {
+            Ok(svid) => SvidState::Ready { svid, update_error: None },
+            Err(error) => SvidState::Pending(causes::format_error_chain(&error)),
         }
     }
 }
 
 impl IdentitySource for DevSource {
-    fn subscribe(&self, who: IdentityRequest) -> Subscription {
-        let state = self.state(&who);
-        self.subscribers.add(who, state)
+    fn subscribe(&self, request: IdentityRequest) -> Subscription {
+        let state = self.issue_state(&request);
+        self.subscribers.add(request, state)
     }
 
     fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>> {
         self.bundles.subscribe()
     }
 
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         let renew = async move {
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
                 let now = SystemTime::now();
-                let is_spent = |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if is_due(svid, now));
-                self.subscribers.tell(|who, state| is_spent(state).then(|| self.state(who)));
+                let needs_renewal = |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if is_due(svid, now));
+                self.subscribers.update_all(|request, state| needs_renewal(state).then(|| self.issue_state(request)));
             }
         };
         renew.boxed()
@@ -96,7 +96,7 @@ impl IdentitySource for DevSource {
 
 /// Whether half of its life is over, or it was made while the clock was ahead: such a one is not valid yet.
 fn is_due(svid: &Svid, now: SystemTime) -> bool {
-    svid.renew_after <= now || svid.renew_after > now + SVID_LIFE / 2
+    svid.renew_after <= now || svid.renew_after > now + SVID_LIFETIME / 2
 }
 
 #[cfg(test)]
@@ -104,16 +104,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_svid_is_made_anew_at_half_of_its_life_and_when_the_clock_went_back() {
+    fn renews_at_half_life_or_clock_rollback() {
         let source = DevSource::new(true, DevCa::generate().expect("a CA")).expect("dev mode");
-        let who = IdentityRequest {
+        let request = IdentityRequest {
             spiffe_id: "spiffe://dev.invalid/t/t/w/x".parse().expect("an id"),
             workload: "x".parse().expect("an id"),
             tenant: "t".parse().expect("an id"),
             pod_uid: "pod-x".parse().expect("a uid"),
         };
-        let (svid, now) = (source.issue(&who).expect("an SVID"), SystemTime::now());
+        let (svid, now) = (source.issue(&request).expect("an SVID"), SystemTime::now());
         assert!(!is_due(&svid, now));
-        assert!(is_due(&svid, now + SVID_LIFE / 2) && is_due(&svid, now - Duration::from_mins(10)));
+        assert!(is_due(&svid, now + SVID_LIFETIME / 2) && is_due(&svid, now - Duration::from_mins(10)));
     }
 }

@@ -11,10 +11,10 @@ use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::causes;
-use nova_daemon::file_watch::{Changes, EVERY, Why, versions_in};
+use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason, versions_in};
 use tokio::sync::{Notify, watch};
 
-use crate::identity::disk::{Access, name, read};
+use crate::identity::disk::{FileAccess, display_path, read};
 use crate::identity::subscription::Subscribers;
 use crate::identity::{
     DEV_TRUST_DOMAIN, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState,
@@ -27,10 +27,10 @@ pub struct FilesSource {
     trust_domain: TrustDomain,
     bundles: watch::Sender<Arc<TrustBundles>>,
     /// Why `bundle.pem`, as it is now, is not in force.
-    refused: ArcSwapOption<String>,
+    bundle_error: ArcSwapOption<String>,
     subscribers: Subscribers,
     /// Told when somebody subscribes to an SVID whose files cannot be used.
-    is_missed: Notify,
+    retry_notify: Notify,
 }
 
 impl FilesSource {
@@ -43,44 +43,44 @@ impl FilesSource {
             return Err(IdentityError::DevDomain);
         }
         let bundles = watch::Sender::new(Arc::new(read_bundle(dir, &trust_domain)?));
-        let (refused, subscribers) = (ArcSwapOption::empty(), Subscribers::default());
-        Ok(Self { dir: dir.to_owned(), trust_domain, bundles, refused, subscribers, is_missed: Notify::new() })
+        let (bundle_error, subscribers) = (ArcSwapOption::empty(), Subscribers::default());
+        Ok(Self { dir: dir.to_owned(), trust_domain, bundles, bundle_error, subscribers, retry_notify: Notify::new() })
     }
 
     /// The pair of one workload, as it is on disk now.
     ///
     /// # Errors
     /// When there is none for exactly this identity; the text says what to do.
-    pub fn read(&self, who: &IdentityRequest) -> Result<Svid, IdentityError> {
-        if who.spiffe_id.trust_domain() != self.trust_domain.as_str() {
-            let own = self.trust_domain.to_string();
-            return Err(IdentityError::ForeignDomain { asked: who.spiffe_id.clone(), own });
+    pub fn read(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
+        if request.spiffe_id.trust_domain() != self.trust_domain.as_str() {
+            let local = self.trust_domain.to_string();
+            return Err(IdentityError::ForeignDomain { requested: request.spiffe_id.clone(), local });
         }
-        let file = |end| self.dir.join(format!("{}.{}.{end}", who.workload, who.tenant));
+        let file = |extension| self.dir.join(format!("{}.{}.{extension}", request.workload, request.tenant));
         let (certificate, key) = (file("crt"), file("key"));
-        let chain = pem::certificates(&name(&certificate), &read(&certificate, Access::Public)?)?;
-        let key = pem::private_key(&name(&key), &read(&key, Access::Secret)?)?;
+        let chain = pem::certificates(&display_path(&certificate), &read(&certificate, FileAccess::Public)?)?;
+        let key = pem::private_key(&display_path(&key), &read(&key, FileAccess::Secret)?)?;
         let bundles = Arc::clone(&self.bundles.borrow());
-        Svid::load(&name(&certificate), chain, &key, &who.spiffe_id, bundles.own())
+        Svid::load(&display_path(&certificate), chain, &key, &request.spiffe_id, bundles.local_roots())
     }
 
     /// Reads the files again: all of them, or only those that could not be used. True if all can be used now.
-    pub fn reload(&self, why: Why) -> bool {
-        let mut all_good = true;
-        if why == Why::Changed || self.refused.load().is_some() {
-            let refused = read_bundle(&self.dir, &self.trust_domain).map(|bundles| self.store(bundles)).err();
-            all_good = refused.is_none();
-            self.refused.store(refused.map(|error| Arc::new(causes::on_one_line(&error))));
+    pub fn reload(&self, reason: ReloadReason) -> bool {
+        let mut all_ok = true;
+        if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
+            let bundle_error = read_bundle(&self.dir, &self.trust_domain).map(|bundles| self.store(bundles)).err();
+            all_ok = bundle_error.is_none();
+            self.bundle_error.store(bundle_error.map(|error| Arc::new(causes::format_error_chain(&error))));
         }
-        self.subscribers.tell(|who, before| {
-            if why == Why::Again && matches!(before, SvidState::Ready { refused: None, .. }) {
+        self.subscribers.update_all(|request, previous| {
+            if reason == ReloadReason::Retry && matches!(previous, SvidState::Ready { update_error: None, .. }) {
                 return None;
             }
-            let now = self.state(who, before);
-            all_good &= matches!(now, SvidState::Ready { refused: None, .. });
-            now.is_news_after(before).then_some(now)
+            let current = self.load_state(request, previous);
+            all_ok &= matches!(current, SvidState::Ready { update_error: None, .. });
+            current.differs_from(previous).then_some(current)
         });
-        all_good
+        all_ok
     }
 
     fn store(&self, bundles: TrustBundles) {
@@ -94,24 +94,24 @@ impl FilesSource {
     }
 
     /// Reads an SVID again. If the files cannot be used, the old SVID stays in force until it expires.
-    fn state(&self, who: &IdentityRequest, before: &SvidState) -> SvidState {
-        match (self.read(who), before) {
-            (Ok(svid), _) => SvidState::Ready { svid, refused: None },
+    fn load_state(&self, request: &IdentityRequest, previous: &SvidState) -> SvidState {
+        match (self.read(request), previous) {
+            (Ok(svid), _) => SvidState::Ready { svid, update_error: None },
             (Err(error), SvidState::Ready { svid, .. }) if !svid.is_expired(SystemTime::now()) => {
-                SvidState::Ready { svid: svid.clone(), refused: Some(causes::on_one_line(&error)) }
+                SvidState::Ready { svid: svid.clone(), update_error: Some(causes::format_error_chain(&error)) }
             }
-            (Err(error), _) => SvidState::Pending(causes::on_one_line(&error)),
+            (Err(error), _) => SvidState::Pending(causes::format_error_chain(&error)),
         }
     }
 }
 
 impl IdentitySource for FilesSource {
-    fn subscribe(&self, who: IdentityRequest) -> Subscription {
-        let state = self.state(&who, &SvidState::Pending(String::new()));
-        let is_missed = matches!(state, SvidState::Pending(_));
-        let subscription = self.subscribers.add(who, state);
-        if is_missed {
-            self.is_missed.notify_one();
+    fn subscribe(&self, request: IdentityRequest) -> Subscription {
+        let state = self.load_state(&request, &SvidState::Pending(String::new()));
+        let is_pending = matches!(state, SvidState::Pending(_));
+        let subscription = self.subscribers.add(request, state);
+        if is_pending {
+            self.retry_notify.notify_one();
         }
         subscription
     }
@@ -120,24 +120,24 @@ impl IdentitySource for FilesSource {
         self.bundles.subscribe()
     }
 
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        let follow = async move {
-            let mut changes = Changes::default();
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        let task = async move {
+            let mut watcher = FileWatcher::default();
             loop {
-                let is_good = tokio::select! {
-                    why = changes.next(|| versions_in(&self.dir)) => self.reload(why),
-                    () = self.is_missed.notified() => {
+                let is_ok = tokio::select! {
+                    reason = watcher.next(|| versions_in(&self.dir)) => self.reload(reason),
+                    () = self.retry_notify.notified() => {
                         // The next look must not come sooner than usual: the files may be half written.
-                        tokio::time::sleep(EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                         false
                     }
                 };
-                if !is_good {
-                    changes.try_again();
+                if !is_ok {
+                    watcher.schedule_retry();
                 }
             }
         };
-        follow.boxed()
+        task.boxed()
     }
 
     fn token_keys(&self) -> Option<TokenKeys> {
@@ -145,8 +145,8 @@ impl IdentitySource for FilesSource {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let refused = self.refused.load();
-        refused.as_deref().map(|problem| format!("the old roots stay in force: {problem}")).into_iter().collect()
+        let bundle_error = self.bundle_error.load();
+        bundle_error.as_deref().map(|error| format!("the old roots stay in force: {error}")).into_iter().collect()
     }
 }
 

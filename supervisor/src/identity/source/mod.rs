@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nova_daemon::causes;
-use nova_daemon::config::value::{Mistake, Parsed, text};
+use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_daemon::config::{Section, value};
 use toml::de::DeValue;
 
@@ -40,7 +40,7 @@ pub enum IdentityConfig {
 }
 
 /// The keys of each source.
-const KEYS: [(&str, &[&str]); 3] = [
+const SOURCE_KEYS: [(&str, &[&str]); 3] = [
     ("dev", &["ca_fd", "bundle_out"]),
     ("files", &["dir", "trust_domain"]),
     ("spire", &["socket", "agent_uid", "selectors", "supervisor_id", "trust_domain"]),
@@ -49,22 +49,22 @@ const KEYS: [(&str, &[&str]); 3] = [
 impl IdentityConfig {
     /// Reads the keys of the source; `is_dev`: the node is a lab.
     pub fn read(section: &mut Section<'_>, is_dev: bool) -> Option<Self> {
-        let sources = value::word(&["dev", "files", "spire"]);
+        let sources = value::one_of(&["dev", "files", "spire"]);
         let remedy = "write \"spire\" or \"files\", or \"dev\" in a lab";
         let Some(source) = section.required("source", sources, remedy) else {
-            KEYS.iter().for_each(|(_, keys)| section.ignore(keys));
+            SOURCE_KEYS.iter().for_each(|(_, keys)| section.ignore(keys));
             return None;
         };
-        let (own, others): (Vec<_>, Vec<_>) = KEYS.iter().partition(|(name, _)| *name == source);
-        let own: Vec<&str> = own.iter().flat_map(|(_, keys)| *keys).copied().collect();
+        let (selected, others): (Vec<_>, Vec<_>) = SOURCE_KEYS.iter().partition(|(name, _)| *name == source);
+        let selected_keys: Vec<&str> = selected.iter().flat_map(|(_, keys)| *keys).copied().collect();
         for (name, keys) in others {
-            let keys: Vec<&str> = keys.iter().filter(|key| !own.contains(key)).copied().collect();
-            section.only_with(&keys, &format!("source = \"{name}\""));
+            let keys: Vec<&str> = keys.iter().filter(|key| !selected_keys.contains(key)).copied().collect();
+            section.reject_without(&keys, &format!("source = \"{name}\""));
         }
         match source {
             "dev" => {
                 if !is_dev {
-                    section.refuse(
+                    section.reject(
                         "source",
                         "the dev identity source makes its own certificates and is refused in production",
                         "set mode = \"dev\" in [node] for a lab, or source = \"spire\" or \"files\"",
@@ -76,7 +76,7 @@ impl IdentityConfig {
             }
             "files" => {
                 let dir = section.file("dir", "write the folder of the certificates");
-                dir.zip(own_domain(section)).map(|(dir, trust_domain)| Self::Files { dir, trust_domain })
+                dir.zip(read_trust_domain(section)).map(|(dir, trust_domain)| Self::Files { dir, trust_domain })
             }
             _ => SpireConfig::read(section).map(Self::Spire),
         }
@@ -103,7 +103,7 @@ impl IdentityConfig {
 
     /// Whether the bundles of other trust domains come with the source.
     #[must_use]
-    pub fn brings_federated(&self) -> bool {
+    pub fn provides_federated_bundles(&self) -> bool {
         matches!(self, Self::Spire(_))
     }
 
@@ -116,19 +116,19 @@ impl IdentityConfig {
         is_dev: bool,
         dev_ca: impl FnOnce() -> Result<DevCa, String>,
     ) -> Result<Arc<dyn IdentitySource>, String> {
-        let told = |error: IdentityError| causes::on_one_line(&error);
+        let describe = |error: IdentityError| causes::format_error_chain(&error);
         Ok(match self {
-            Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?).map_err(told)?),
+            Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?).map_err(describe)?),
             Self::Files { dir, trust_domain } => {
-                Arc::new(TrustDomain::new(trust_domain).and_then(|own| FilesSource::open(dir, own)).map_err(told)?)
+                Arc::new(TrustDomain::new(trust_domain).and_then(|domain| FilesSource::open(dir, domain)).map_err(describe)?)
             }
-            Self::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default()).map_err(told)?),
+            Self::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default()).map_err(describe)?),
         })
     }
 }
 
-fn own_domain(section: &mut Section<'_>) -> Option<String> {
-    section.required("trust_domain", trust_domain, "write the trust domain of the SVIDs, without spiffe://")
+fn read_trust_domain(section: &mut Section<'_>) -> Option<String> {
+    section.required("trust_domain", parse_trust_domain, "write the trust domain of the SVIDs, without spiffe://")
 }
 
 /// The trust domain of certificates from files or SPIRE, as a value of the configuration; never that of the dev source, which anybody can
@@ -136,15 +136,15 @@ fn own_domain(section: &mut Section<'_>) -> Option<String> {
 ///
 /// # Errors
 /// When it is none.
-pub fn trust_domain(value: &DeValue<'_>) -> Parsed<String> {
+pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     if text == DEV_TRUST_DOMAIN {
         let remedy = "write the trust domain of your own CA, or set source = \"dev\" in a lab";
-        return Err(Mistake::new(format!("{text:?} belongs to the dev identity source"), remedy));
+        return Err(InvalidValueError::new(format!("{text:?} belongs to the dev identity source"), remedy));
     }
-    let fits = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
-    if (1..=255).contains(&text.len()) && text.bytes().all(fits) {
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
+    if (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(Mistake::new(format!("{text:?} is not a trust domain"), "use 1 to 255 of a-z, 0-9, '.', '-' and '_'"))
+    Err(InvalidValueError::new(format!("{text:?} is not a trust domain"), "use 1 to 255 of a-z, 0-9, '.', '-' and '_'"))
 }

@@ -23,65 +23,65 @@ mod machine;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-pub use self::callers::Callers;
+pub use self::callers::EndpointMemory;
 pub use self::connection::{
-    Account, PATIENCE, charged_apart, charged_together, is_short, poll_turn, tick, uncharged, until_given_up,
+    MemoryAccount, OVER_BUDGET_TIMEOUT, with_new_account, with_current_account, is_over_budget, poll_budget, tick, uncharged, until_over_budget_timeout,
 };
-pub use self::machine::{for_connections, give_back};
+pub use self::machine::{connection_memory_limit, trim_periodically};
 
 /// Bytes that all connections of the process, of an endpoint or of a caller hold.
 #[derive(Debug)]
-pub struct Memory {
-    held: AtomicUsize,
-    within: Within,
+pub struct MemoryCounter {
+    used: AtomicUsize,
+    scope: Scope,
 }
 
 #[derive(Debug)]
-enum Within {
-    Limit(usize),
-    Another(Arc<Memory>),
+enum Scope {
+    Root(usize),
+    Child(Arc<MemoryCounter>),
 }
 
-impl Memory {
+impl MemoryCounter {
     /// The count of the process, which may hold `limit` bytes.
     #[must_use]
-    pub fn limited(limit: usize) -> Arc<Self> {
-        Arc::new(Self { held: AtomicUsize::new(0), within: Within::Limit(limit) })
+    pub fn with_limit(limit: usize) -> Arc<Self> {
+        Arc::new(Self { used: AtomicUsize::new(0), scope: Scope::Root(limit) })
     }
 
-    fn part_of(whole: &Arc<Self>) -> Self {
-        Self { held: AtomicUsize::new(0), within: Within::Another(Arc::clone(whole)) }
+    fn child_of(parent: &Arc<Self>) -> Self {
+        Self { used: AtomicUsize::new(0), scope: Scope::Child(Arc::clone(parent)) }
     }
 
     /// Bytes held now.
     #[must_use]
-    pub fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
     }
 
     /// Most bytes that the process may hold.
     #[must_use]
     pub fn limit(&self) -> usize {
-        match &self.within {
-            Within::Limit(limit) => *limit,
-            Within::Another(whole) => whole.limit(),
+        match &self.scope {
+            Scope::Root(limit) => *limit,
+            Scope::Child(parent) => parent.limit(),
         }
     }
 
     /// Most bytes that one connection counted here may hold now.
-    fn left(&self) -> usize {
-        let above = match &self.within {
-            Within::Limit(limit) => *limit,
-            Within::Another(whole) => whole.left(),
+    fn available(&self) -> usize {
+        let parent_available = match &self.scope {
+            Scope::Root(limit) => *limit,
+            Scope::Child(parent) => parent.available(),
         };
-        above.saturating_sub(self.held())
+        parent_available.saturating_sub(self.used())
     }
 
     /// Changes what a connection counts for from `before` to `now` bytes, here and in every count above this one.
-    fn change(&self, before: usize, now: usize) {
-        self.held.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
-        if let Within::Another(whole) = &self.within {
-            whole.change(before, now);
+    fn update(&self, old: usize, new: usize) {
+        self.used.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+        if let Scope::Child(parent) = &self.scope {
+            parent.update(old, new);
         }
     }
 }
@@ -91,39 +91,39 @@ mod tests {
     use super::*;
 
     /// Lets a connection grow for as long as it may, and says how far that was.
-    fn greedy(caller: &Memory) -> usize {
-        let mut held = 0;
-        while held <= caller.left() {
-            caller.change(held, held + 1);
-            held += 1;
+    fn grow_to_limit(source: &MemoryCounter) -> usize {
+        let mut used = 0;
+        while used <= source.available() {
+            source.update(used, used + 1);
+            used += 1;
         }
-        held
+        used
     }
 
     #[test]
-    fn who_takes_all_it_can_leaves_room_for_others_of_its_endpoint_and_more_for_other_endpoints() {
-        let process = Memory::limited(120_000);
-        let [first, second] = [(); 2].map(|()| Arc::new(Memory::part_of(&process)));
-        let [one, other] = [(); 2].map(|()| Memory::part_of(&first));
-        assert!((30_000..30_010).contains(&greedy(&one)), "one connection has a quarter");
-        while greedy(&one) > 10 {}
-        assert!(one.held() <= 40_020, "{}: many of one caller have a third", one.held());
-        assert!(greedy(&other) >= 9_000, "a connection of another caller");
-        while greedy(&other) > 10 {}
-        assert!(first.held() <= 60_000, "{}: an endpoint has half at most", first.held());
-        assert!(greedy(&Memory::part_of(&second)) >= 15_000, "a caller of another endpoint");
-        assert!(process.held() < process.limit());
+    fn leaves_headroom_at_every_level() {
+        let process = MemoryCounter::with_limit(120_000);
+        let [first, second] = [(); 2].map(|()| Arc::new(MemoryCounter::child_of(&process)));
+        let [one, other] = [(); 2].map(|()| MemoryCounter::child_of(&first));
+        assert!((30_000..30_010).contains(&grow_to_limit(&one)), "one connection has a quarter");
+        while grow_to_limit(&one) > 10 {}
+        assert!(one.used() <= 40_020, "{}: many of one caller have a third", one.used());
+        assert!(grow_to_limit(&other) >= 9_000, "a connection of another caller");
+        while grow_to_limit(&other) > 10 {}
+        assert!(first.used() <= 60_000, "{}: an endpoint has half at most", first.used());
+        assert!(grow_to_limit(&MemoryCounter::child_of(&second)) >= 15_000, "a caller of another endpoint");
+        assert!(process.used() < process.limit());
     }
 
     #[test]
-    fn what_is_given_back_is_given_back_everywhere() {
-        let process = Memory::limited(1000);
-        let endpoint = Arc::new(Memory::part_of(&process));
-        let caller = Memory::part_of(&endpoint);
-        caller.change(0, 500);
-        assert_eq!((caller.left(), endpoint.left(), process.left()), (0, 0, 500));
-        caller.change(500, 100);
-        assert_eq!((caller.held(), endpoint.held(), process.held()), (100, 100, 100));
-        assert_eq!(caller.left(), 700);
+    fn propagates_release_to_ancestors() {
+        let process = MemoryCounter::with_limit(1000);
+        let endpoint = Arc::new(MemoryCounter::child_of(&process));
+        let source = MemoryCounter::child_of(&endpoint);
+        source.update(0, 500);
+        assert_eq!((source.available(), endpoint.available(), process.available()), (0, 0, 500));
+        source.update(500, 100);
+        assert_eq!((source.used(), endpoint.used(), process.used()), (100, 100, 100));
+        assert_eq!(source.available(), 700);
     }
 }

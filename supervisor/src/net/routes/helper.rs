@@ -30,44 +30,44 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::namespace::{Evidence, refuse_forwarding};
-use super::wire::{LEN, NO_IP, Op, Reply, Request, Status};
-use crate::net::listen::MIGRATE;
+use super::namespace::{NamespaceEvidence, ensure_forwarding_disabled};
+use super::wire::{MESSAGE_LEN, NO_IP, Op, Reply, Request, Status};
+use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 use crate::net::run_dir::{open_lock, try_lock};
 
 /// `lo` is the first interface of every network namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_IFINDEX: u32 = 1;
 /// Table `local`.
 const TABLE_LOCAL: u8 = 255;
 /// Marks our routes in the kernel's table (`proto` in `ip route`), so that the next helper finds what a killed one left.
-const PROTOCOL: u8 = 0x4e;
+const ROUTE_PROTOCOL: u8 = 0x4e;
 /// The instances that a node may have.
 const SLOTS: [u8; 2] = [0, 1];
 /// How long the helper before this one may take to remove its routes.
-const PREDECESSOR_DEADLINE: Duration = Duration::from_secs(3);
+const SLOT_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the helper of instance `slot` until its standard input closes. Its working directory is the run directory.
 #[must_use]
 pub fn run(slot: u8, subnets: Vec<IpNet>) -> ExitCode {
     // Looked at first: without ptrace rights pid 1 cannot be seen.
-    let evidence = Evidence::gather();
+    let evidence = NamespaceEvidence::gather();
     // Opened first as well: without its capabilities, root cannot enter the run directory.
     let locks =
         SLOTS.iter().map(|slot| open_lock(Path::new(&format!("routes-{slot}.lock")))).collect::<io::Result<_>>();
-    let done = locks.and_then(|locks| {
+    let result = locks.and_then(|locks| {
         privileges::drop(CapabilitySet::NET_ADMIN, None).map_err(io::Error::other)?;
         serve(slot, subnets, evidence, locks)
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(format_args!("{error}"));
+            log(format_args!("{error}"));
             ExitCode::FAILURE
         }
     }
 }
 
-fn serve(slot: u8, subnets: Vec<IpNet>, evidence: Evidence, locks: Vec<File>) -> io::Result<()> {
+fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<File>) -> io::Result<()> {
     let channel = StdUnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     channel.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -77,24 +77,24 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: Evidence, locks: Vec<File>) ->
         let mut channel = UnixStream::from_std(channel)?;
         let (connection, netlink, _) = rtnetlink::new_connection()?;
         let _connection = tokio::spawn(connection);
-        let mut routes = OwnRoutes { netlink, slot, subnets, added: BTreeSet::new(), locks };
-        let start = routes.start(evidence).await;
+        let mut routes = RouteManager { netlink, slot, subnets, added: BTreeSet::new(), locks };
+        let status = routes.start(evidence).await;
         // From here on it needs only its open sockets. The supervisor decides whether root or a missing Landlock is acceptable.
         let config = SandboxConfig { allow_root: true, allow_no_landlock: true, read: Vec::new() };
         Sandbox::new(&config).enter().map_err(io::Error::other)?;
-        let refused = start.status != Status::Ok;
-        channel.write_all(&start.encode()).await?;
-        if refused {
+        let failed = status.status != Status::Ok;
+        channel.write_all(&status.encode()).await?;
+        if failed {
             return Ok(());
         }
-        let served = answer_requests(&mut channel, &mut routes).await;
+        let result = handle_requests(&mut channel, &mut routes).await;
         routes.remove_all().await;
-        served
+        result
     })
 }
 
-async fn answer_requests(channel: &mut UnixStream, routes: &mut OwnRoutes) -> io::Result<()> {
-    let mut bytes = [0; LEN];
+async fn handle_requests(channel: &mut UnixStream, routes: &mut RouteManager) -> io::Result<()> {
+    let mut bytes = [0; MESSAGE_LEN];
     loop {
         match channel.read_exact(&mut bytes).await {
             Ok(_) => {}
@@ -117,7 +117,7 @@ async fn answer_requests(channel: &mut UnixStream, routes: &mut OwnRoutes) -> io
 }
 
 /// The routes of this helper.
-struct OwnRoutes {
+struct RouteManager {
     netlink: Handle,
     slot: u8,
     subnets: Vec<IpNet>,
@@ -126,22 +126,22 @@ struct OwnRoutes {
     locks: Vec<File>,
 }
 
-impl OwnRoutes {
+impl RouteManager {
     /// Checks the network namespace, then prepares it.
-    async fn start(&mut self, evidence: Evidence) -> Reply {
-        if !evidence.is_other_namespace() {
+    async fn start(&mut self, evidence: NamespaceEvidence) -> Reply {
+        if !evidence.is_isolated() {
             return Reply::new(Status::InitialNamespace, NO_IP);
         }
-        if refuse_forwarding().is_err() {
+        if ensure_forwarding_disabled().is_err() {
             return Reply::new(Status::Forwarding, NO_IP);
         }
-        match self.machine_address_in_subnet().await {
+        match self.host_address_in_subnet().await {
             Ok(Some(ip)) => return Reply::new(Status::SubnetInUse, ip),
             Ok(None) => {}
             Err(error) => return kernel_reply(NO_IP, &error),
         }
         match self.locks.get(usize::from(self.slot)) {
-            Some(file) if lock(file).await => {}
+            Some(file) if acquire_slot_lock(file).await => {}
             _ => return Reply::new(Status::SlotInUse, NO_IP),
         }
         if let Err(error) = self.prepare().await {
@@ -150,15 +150,15 @@ impl OwnRoutes {
         Reply::new(Status::Ok, NO_IP)
     }
 
-    async fn machine_address_in_subnet(&self) -> Result<Option<IpAddr>, rtnetlink::Error> {
+    async fn host_address_in_subnet(&self) -> Result<Option<IpAddr>, rtnetlink::Error> {
         let mut addresses = self.netlink.address().get().execute();
         while let Some(message) = addresses.try_next().await? {
-            let held = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Address(ip) | AddressAttribute::Local(ip) if self.holds(ip) => Some(*ip),
+            let conflicting = message.attributes.iter().find_map(|attribute| match attribute {
+                AddressAttribute::Address(ip) | AddressAttribute::Local(ip) if self.is_delegated(ip) => Some(*ip),
                 _ => None,
             });
-            if message.header.index != LOOPBACK && held.is_some() {
-                return Ok(held);
+            if message.header.index != LOOPBACK_IFINDEX && conflicting.is_some() {
+                return Ok(conflicting);
             }
         }
         Ok(None)
@@ -166,17 +166,17 @@ impl OwnRoutes {
 
     /// `lo` up, connection migration on, nothing left of a helper that was killed: of this slot, or of another one that nobody has.
     async fn prepare(&self) -> Result<(), rtnetlink::Error> {
-        self.netlink.link().set(LinkUnspec::new_with_index(LOOPBACK).up().build()).execute().await?;
-        if let Err(error) = std::fs::write(MIGRATE, "1") {
-            say(format_args!("{MIGRATE} cannot be set ({error}); a drain may reset connections"));
+        self.netlink.link().set(LinkUnspec::new_with_index(LOOPBACK_IFINDEX).up().build()).execute().await?;
+        if let Err(error) = std::fs::write(TCP_MIGRATE_REQ_PATH, "1") {
+            log(format_args!("{TCP_MIGRATE_REQ_PATH} cannot be set ({error}); a drain may reset connections"));
         }
         for (slot, lock) in SLOTS.into_iter().zip(&self.locks) {
             if !try_lock(lock).unwrap_or(false) {
                 continue;
             }
-            for ip in self.leftovers(slot).await? {
-                say(format_args!("removing the route of {ip}, left by a helper that was killed"));
-                self.netlink.route().del(message(slot, ip)).execute().await?;
+            for ip in self.stale_routes(slot).await? {
+                log(format_args!("removing the route of {ip}, left by a helper that was killed"));
+                self.netlink.route().del(route_message(slot, ip)).execute().await?;
             }
             if slot != self.slot {
                 // Cannot fail on a file that we have just locked.
@@ -186,11 +186,11 @@ impl OwnRoutes {
         Ok(())
     }
 
-    fn holds(&self, ip: &IpAddr) -> bool {
+    fn is_delegated(&self, ip: &IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(ip))
     }
 
-    async fn leftovers(&self, slot: u8) -> Result<Vec<IpAddr>, rtnetlink::Error> {
+    async fn stale_routes(&self, slot: u8) -> Result<Vec<IpAddr>, rtnetlink::Error> {
         let mut found = Vec::new();
         for subnet in &self.subnets {
             let query = match subnet {
@@ -208,13 +208,13 @@ impl OwnRoutes {
     }
 
     async fn add(&mut self, ip: IpAddr) -> Reply {
-        if !self.holds(&ip) || ip.is_unspecified() || ip.is_multicast() {
+        if !self.is_delegated(&ip) || ip.is_unspecified() || ip.is_multicast() {
             return Reply::new(Status::OutsideSubnet, ip);
         }
         if self.added.contains(&ip) {
             return Reply::new(Status::Ok, ip);
         }
-        match self.netlink.route().add(message(self.slot, ip)).execute().await {
+        match self.netlink.route().add(route_message(self.slot, ip)).execute().await {
             Ok(()) => {
                 self.added.insert(ip);
                 Reply::new(Status::Ok, ip)
@@ -227,9 +227,9 @@ impl OwnRoutes {
 
     async fn remove(&mut self, ip: IpAddr) -> Reply {
         if !self.added.contains(&ip) {
-            return Reply::new(Status::NotOurs, ip);
+            return Reply::new(Status::NotOwned, ip);
         }
-        match self.netlink.route().del(message(self.slot, ip)).execute().await {
+        match self.netlink.route().del(route_message(self.slot, ip)).execute().await {
             Err(error) if errno(&error) != nix::libc::ESRCH => kernel_reply(ip, &error),
             // ESRCH: somebody removed it already.
             Ok(()) | Err(_) => {
@@ -241,18 +241,18 @@ impl OwnRoutes {
 
     async fn remove_all(&mut self) {
         for ip in std::mem::take(&mut self.added) {
-            if let Err(error) = self.netlink.route().del(message(self.slot, ip)).execute().await {
-                say(format_args!("the route of {ip} stays: {error}"));
+            if let Err(error) = self.netlink.route().del(route_message(self.slot, ip)).execute().await {
+                log(format_args!("the route of {ip} stays: {error}"));
             }
         }
     }
 }
 
 /// `local <ip> dev lo table local proto 78 scope host metric <slot + 1>`.
-fn message(slot: u8, ip: IpAddr) -> RouteMessage {
+fn route_message(slot: u8, ip: IpAddr) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.table = TABLE_LOCAL;
-    message.header.protocol = RouteProtocol::Other(PROTOCOL);
+    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.scope = RouteScope::Host;
     message.header.kind = RouteType::Local;
     message.header.address_family = match ip {
@@ -261,13 +261,13 @@ fn message(slot: u8, ip: IpAddr) -> RouteMessage {
     };
     message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
     message.attributes.push(RouteAttribute::Destination(ip.into()));
-    message.attributes.push(RouteAttribute::Oif(LOOPBACK));
+    message.attributes.push(RouteAttribute::Oif(LOOPBACK_IFINDEX));
     message.attributes.push(RouteAttribute::Priority(metric(slot)));
     message
 }
 
 fn is_added_by(slot: u8, route: &RouteMessage) -> bool {
-    route.header.protocol == RouteProtocol::Other(PROTOCOL)
+    route.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
         && route.header.table == TABLE_LOCAL
         && route.attributes.contains(&RouteAttribute::Priority(metric(slot)))
 }
@@ -279,8 +279,8 @@ fn metric(slot: u8) -> u32 {
 
 /// Locks `file`, and returns false if it stays locked. After a restart the helper before this one may still hold it while it
 /// removes its routes.
-async fn lock(file: &File) -> bool {
-    let deadline = Instant::now() + PREDECESSOR_DEADLINE;
+async fn acquire_slot_lock(file: &File) -> bool {
+    let deadline = Instant::now() + SLOT_LOCK_TIMEOUT;
     loop {
         let is_locked = try_lock(file).unwrap_or(false);
         if is_locked || Instant::now() > deadline {
@@ -311,6 +311,6 @@ fn errno(error: &rtnetlink::Error) -> i32 {
 }
 
 /// A line for people. When it cannot be written it is lost, and the routes are kept all the same.
-fn say(what: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "nova-supervisor route helper: {what}");
+fn log(message: fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "nova-supervisor route helper: {message}");
 }

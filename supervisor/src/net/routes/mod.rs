@@ -24,22 +24,22 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
-use nova_daemon::part::Part;
+use nova_daemon::part::Component;
 
 use self::wire::{Op, Reply, Request, Status};
 use super::outbound;
 
 pub use self::helper::run as run_helper;
-pub use self::namespace::{refuse_forwarding, refuse_initial_namespace};
+pub use self::namespace::{ensure_forwarding_disabled, ensure_isolated_namespace};
 
 /// Sub-command of this program that becomes the helper; not for people.
 pub const HELPER_COMMAND: &str = "route-helper";
 /// The helper answers in microseconds; one that takes this long is stuck, or the kernel lets it wait.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for who asks while it is known to be stuck.
-const LATE_DEADLINE: Duration = Duration::from_millis(100);
+const STALLED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the helper may take to remove its routes at the end.
-const EXIT_DEADLINE: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why an address is not, or cannot be made, local.
 #[derive(Debug, thiserror::Error)]
@@ -76,34 +76,34 @@ pub enum RouteError {
     OutsideSubnet(IpAddr),
     /// A route that this helper did not add.
     #[error("the route of {0} was not added by this supervisor and is left alone")]
-    NotOurs(IpAddr),
+    NotOwned(IpAddr),
     /// The kernel says no.
-    #[error("the kernel refuses the route of {ip}: {why} (managed routes need CAP_NET_ADMIN in this namespace)")]
+    #[error("the kernel refuses the route of {ip}: {cause} (managed routes need CAP_NET_ADMIN in this namespace)")]
     Kernel {
         /// Which address.
         ip: IpAddr,
         /// What the kernel says.
-        why: io::Error,
+        cause: io::Error,
     },
     /// The helper does not answer any more.
     #[error("the route helper is gone; restart the supervisor")]
-    HelperGone,
+    HelperExited,
     /// The helper does not answer yet.
     #[error(
         "the route helper does not answer in time; it does what it was asked for as soon as it goes on, and if it never does, \
          restart the supervisor"
     )]
-    NoAnswer,
+    HelperTimeout,
     /// With external routes: nobody added this one.
     #[error("{0} is not local to this network namespace; novalet must run: ip route add local {0} dev lo table local")]
     Missing(IpAddr),
     /// With external routes: the kernel cannot be asked.
-    #[error("the kernel does not say whether {ip} is local: {why}; let the supervisor open sockets of AF_NETLINK")]
-    Unknown {
+    #[error("the kernel does not say whether {ip} is local: {cause}; let the supervisor open sockets of AF_NETLINK")]
+    LookupFailed {
         /// Which address.
         ip: IpAddr,
         /// What the kernel says.
-        why: io::Error,
+        cause: io::Error,
     },
 }
 
@@ -125,7 +125,7 @@ impl Routes {
     pub fn ensure(&self, ip: IpAddr) -> Result<(), RouteError> {
         match self {
             Self::Managed(helper) => helper.add(ip),
-            Self::External => check(ip),
+            Self::External => verify_local(ip),
             Self::None => Ok(()),
         }
     }
@@ -143,15 +143,15 @@ impl Routes {
     }
 }
 
-impl Part for Routes {
+impl Component for Routes {
     fn name(&self) -> String {
         "routes".to_owned()
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        let is_gone = matches!(self, Self::Managed(helper) if helper.is_gone());
-        let gone = "the route helper is gone: new endpoints wait for their routes, and old routes stay; restart the supervisor";
-        is_gone.then(|| gone.to_owned()).into_iter().collect()
+        let has_exited = matches!(self, Self::Managed(helper) if helper.has_exited());
+        let warning = "the route helper is gone: new endpoints wait for their routes, and old routes stay; restart the supervisor";
+        has_exited.then(|| warning.to_owned()).into_iter().collect()
     }
 }
 
@@ -179,16 +179,16 @@ impl RouteHelper {
         let mut command = Command::new(program);
         command.arg(HELPER_COMMAND).arg(slot.to_string()).args(subnets.iter().map(ToString::to_string));
         command.env_clear().current_dir(run_dir);
-        let (ours, theirs) = UnixStream::pair().map_err(RouteError::Spawn)?;
-        ours.set_read_timeout(Some(ANSWER_DEADLINE)).map_err(RouteError::Spawn)?;
-        ours.set_write_timeout(Some(ANSWER_DEADLINE)).map_err(RouteError::Spawn)?;
-        let child = command.stdin(OwnedFd::from(theirs)).spawn().map_err(RouteError::Spawn)?;
+        let (parent_end, child_end) = UnixStream::pair().map_err(RouteError::Spawn)?;
+        parent_end.set_read_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
+        parent_end.set_write_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
+        let child = command.stdin(OwnedFd::from(child_end)).spawn().map_err(RouteError::Spawn)?;
         // `command` still holds the helper's end of the pair; without this the helper's death would go unnoticed.
         drop(command);
         // It speaks first, and says whether it can start.
-        let channel = Channel { stream: ours, owed: 1 };
+        let channel = Channel { stream: parent_end, pending_replies: 1 };
         let mut helper = Self { channel: Mutex::new(channel), child: Mutex::new(child) };
-        helper.channel.get_mut().unwrap_or_else(PoisonError::into_inner).last_answer()?;
+        helper.channel.get_mut().unwrap_or_else(PoisonError::into_inner).read_latest_reply()?;
         Ok(helper)
     }
 
@@ -197,7 +197,7 @@ impl RouteHelper {
     /// # Errors
     /// When the helper or the kernel refuses.
     pub fn add(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.ask(Request { op: Op::Add, ip }).map(drop)
+        self.call(Request { op: Op::Add, ip }).map(drop)
     }
 
     /// Removes the route of `ip`, if this helper added it.
@@ -205,7 +205,7 @@ impl RouteHelper {
     /// # Errors
     /// When this helper did not add it, or the kernel refuses.
     pub fn remove(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.ask(Request { op: Op::Remove, ip }).map(drop)
+        self.call(Request { op: Op::Remove, ip }).map(drop)
     }
 
     /// The addresses that this helper made local.
@@ -213,7 +213,7 @@ impl RouteHelper {
     /// # Errors
     /// When the helper is gone.
     pub fn list(&self) -> Result<Vec<IpAddr>, RouteError> {
-        self.ask(Request { op: Op::List, ip: wire::NO_IP })
+        self.call(Request { op: Op::List, ip: wire::NO_IP })
     }
 
     /// Process id of the helper.
@@ -222,12 +222,12 @@ impl RouteHelper {
         self.child.lock().unwrap_or_else(PoisonError::into_inner).id()
     }
 
-    fn is_gone(&self) -> bool {
+    fn has_exited(&self) -> bool {
         !matches!(self.child.lock().unwrap_or_else(PoisonError::into_inner).try_wait(), Ok(None))
     }
 
-    fn ask(&self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
-        self.channel.lock().unwrap_or_else(PoisonError::into_inner).ask(request)
+    fn call(&self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner).call(request)
     }
 }
 
@@ -235,45 +235,45 @@ impl RouteHelper {
 struct Channel {
     stream: UnixStream,
     /// Answers that have not come yet, also those that nobody waits for any more.
-    owed: usize,
+    pending_replies: usize,
 }
 
 impl Channel {
     /// Asks also while the helper is stuck. It does one thing after the other, so a route that was given up meanwhile does not stay.
-    fn ask(&mut self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
-        let patience = if self.owed == 0 { ANSWER_DEADLINE } else { LATE_DEADLINE };
-        self.stream.set_read_timeout(Some(patience)).map_err(|error| failed(&error))?;
-        self.stream.write_all(&request.encode()).map_err(|error| failed(&error))?;
-        self.owed += 1;
-        self.last_answer()
+    fn call(&mut self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
+        let timeout = if self.pending_replies == 0 { REPLY_TIMEOUT } else { STALLED_REPLY_TIMEOUT };
+        self.stream.set_read_timeout(Some(timeout)).map_err(|error| channel_error(&error))?;
+        self.stream.write_all(&request.encode()).map_err(|error| channel_error(&error))?;
+        self.pending_replies += 1;
+        self.read_latest_reply()
     }
 
     /// Skips late answers to earlier questions.
-    fn last_answer(&mut self) -> Result<Vec<IpAddr>, RouteError> {
+    fn read_latest_reply(&mut self) -> Result<Vec<IpAddr>, RouteError> {
         let mut items = Vec::new();
         loop {
-            let mut bytes = [0; wire::LEN];
-            self.stream.read_exact(&mut bytes).map_err(|error| failed(&error))?;
-            let reply = Reply::parse(&bytes).ok_or(RouteError::HelperGone)?;
+            let mut bytes = [0; wire::MESSAGE_LEN];
+            self.stream.read_exact(&mut bytes).map_err(|error| channel_error(&error))?;
+            let reply = Reply::parse(&bytes).ok_or(RouteError::HelperExited)?;
             if reply.status == Status::Item {
                 items.push(reply.ip);
                 continue;
             }
-            self.owed -= 1;
-            if self.owed == 0 {
-                return outcome(reply).map(|()| items);
+            self.pending_replies -= 1;
+            if self.pending_replies == 0 {
+                return reply_to_result(reply).map(|()| items);
             }
             items.clear();
         }
     }
 }
 
-fn failed(error: &io::Error) -> RouteError {
-    if error.kind() == io::ErrorKind::WouldBlock { RouteError::NoAnswer } else { RouteError::HelperGone }
+fn channel_error(error: &io::Error) -> RouteError {
+    if error.kind() == io::ErrorKind::WouldBlock { RouteError::HelperTimeout } else { RouteError::HelperExited }
 }
 
 /// What the end of an answer says.
-fn outcome(reply: Reply) -> Result<(), RouteError> {
+fn reply_to_result(reply: Reply) -> Result<(), RouteError> {
     Err(match reply.status {
         Status::Ok => return Ok(()),
         Status::InitialNamespace => RouteError::InitialNamespace,
@@ -281,9 +281,9 @@ fn outcome(reply: Reply) -> Result<(), RouteError> {
         Status::SubnetInUse => RouteError::SubnetInUse(reply.ip),
         Status::SlotInUse => RouteError::SlotInUse,
         Status::OutsideSubnet => RouteError::OutsideSubnet(reply.ip),
-        Status::NotOurs => RouteError::NotOurs(reply.ip),
-        Status::Item | Status::Malformed => RouteError::HelperGone,
-        Status::Kernel => RouteError::Kernel { ip: reply.ip, why: io::Error::from_raw_os_error(reply.errno) },
+        Status::NotOwned => RouteError::NotOwned(reply.ip),
+        Status::Item | Status::Malformed => RouteError::HelperExited,
+        Status::Kernel => RouteError::Kernel { ip: reply.ip, cause: io::Error::from_raw_os_error(reply.errno) },
     })
 }
 
@@ -293,7 +293,7 @@ impl Drop for RouteHelper {
         // Fails only if the helper has ended already.
         let _ = self.channel.get_mut().unwrap_or_else(PoisonError::into_inner).stream.shutdown(Shutdown::Both);
         let child = self.child.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let deadline = Instant::now() + EXIT_DEADLINE;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
                 tracing::warn!(pid = child.id(), "the route helper does not end; its routes stay");
@@ -308,11 +308,11 @@ impl Drop for RouteHelper {
 ///
 /// # Errors
 /// [`RouteError::Missing`] when it is not, [`RouteError::Unknown`] when that cannot be told.
-pub fn check(ip: IpAddr) -> Result<(), RouteError> {
+pub fn verify_local(ip: IpAddr) -> Result<(), RouteError> {
     match outbound::is_local(ip) {
         Ok(true) => Ok(()),
         Ok(false) => Err(RouteError::Missing(ip)),
-        Err(why) => Err(RouteError::Unknown { ip, why }),
+        Err(cause) => Err(RouteError::LookupFailed { ip, cause }),
     }
 }
 
@@ -321,22 +321,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_a_route_is_missing_and_the_text_says_how_to_add_it() {
-        let error = check("192.0.2.77".parse().expect("valid")).expect_err("no machine has this documentation address");
+    fn reports_missing_route_with_remedy() {
+        let error = verify_local("192.0.2.77".parse().expect("valid")).expect_err("no machine has this documentation address");
         assert!(error.to_string().contains("ip route add local 192.0.2.77 dev lo table local"), "{error}");
-        assert!(check("2001:db8::77".parse().expect("valid")).is_err());
+        assert!(verify_local("2001:db8::77".parse().expect("valid")).is_err());
     }
 
     #[test]
     fn loopback_needs_no_route() {
-        assert!(check("127.0.0.9".parse().expect("valid")).is_ok());
+        assert!(verify_local("127.0.0.9".parse().expect("valid")).is_ok());
         assert!(Routes::None.ensure("192.0.2.77".parse().expect("valid")).is_ok());
         assert!(Routes::External.release("192.0.2.77".parse().expect("valid")).is_ok());
     }
 
     #[test]
-    fn a_helper_that_dies_at_once_is_reported_and_reaped() {
-        let refused = RouteHelper::spawn_program(Path::new("/bin/false"), Path::new("/"), 0, &[]);
-        assert!(matches!(refused, Err(RouteError::HelperGone)));
+    fn reports_helper_exit_at_startup() {
+        let result = RouteHelper::spawn_program(Path::new("/bin/false"), Path::new("/"), 0, &[]);
+        assert!(matches!(result, Err(RouteError::HelperExited)));
     }
 }

@@ -9,36 +9,36 @@ const INITIAL_USER_NAMESPACE: &str = "user:[4026531837]";
 /// Inode of the initial pid namespace (`PROC_PID_INIT_INO`).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// The kernel registers this file in the initial network namespace only.
-const INITIAL_ONLY: &str = "/proc/sys/net/core/netdev_budget";
+const INITIAL_NETNS_SYSCTL: &str = "/proc/sys/net/core/netdev_budget";
 /// The kernel registers this file in every network namespace.
-const EVERYWHERE: &str = "/proc/sys/net/core/somaxconn";
+const PER_NETNS_SYSCTL: &str = "/proc/sys/net/core/somaxconn";
 
 /// What can be seen of the network namespace this process is in. Gathered while the process may still look at pid 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Evidence {
+pub(super) struct NamespaceEvidence {
     /// A file exists that only the initial namespace has; `None`: such files cannot be seen here.
-    initial_only_file: Option<bool>,
+    has_initial_sysctl: Option<bool>,
     /// The machine's pid 1 is in the same namespace; `None`: it cannot be seen, or the pid 1 seen is a container's.
-    with_machine_init: Option<bool>,
+    shared_with_host_init: Option<bool>,
     /// We are in a user namespace of our own: the kernel itself refuses any change of the initial network namespace.
     own_user_namespace: bool,
 }
 
-impl Evidence {
+impl NamespaceEvidence {
     pub(super) fn gather() -> Self {
         Self {
-            initial_only_file: exists(EVERYWHERE).filter(|seen| *seen).and_then(|_| exists(INITIAL_ONLY)),
-            with_machine_init: same_namespace_as_machine_init(),
-            own_user_namespace: link("/proc/self/ns/user").is_some_and(|user| user != INITIAL_USER_NAMESPACE),
+            has_initial_sysctl: exists(PER_NETNS_SYSCTL).filter(|visible| *visible).and_then(|_| exists(INITIAL_NETNS_SYSCTL)),
+            shared_with_host_init: shares_netns_with_host_init(),
+            own_user_namespace: link_target("/proc/self/ns/user").is_some_and(|user| user != INITIAL_USER_NAMESPACE),
         }
     }
 
     /// One sign of the initial namespace is enough to refuse, and without any sign of another one it is refused, too.
-    pub(super) fn is_other_namespace(self) -> bool {
-        if self.initial_only_file == Some(true) || self.with_machine_init == Some(true) {
+    pub(super) fn is_isolated(self) -> bool {
+        if self.has_initial_sysctl == Some(true) || self.shared_with_host_init == Some(true) {
             return false;
         }
-        self.initial_only_file == Some(false) || self.with_machine_init == Some(false) || self.own_user_namespace
+        self.has_initial_sysctl == Some(false) || self.shared_with_host_init == Some(false) || self.own_user_namespace
     }
 }
 
@@ -46,15 +46,15 @@ impl Evidence {
 ///
 /// # Errors
 /// [`RouteError::InitialNamespace`], also when nothing shows which namespace this is.
-pub fn refuse_initial_namespace() -> Result<(), RouteError> {
-    if Evidence::gather().is_other_namespace() { Ok(()) } else { Err(RouteError::InitialNamespace) }
+pub fn ensure_isolated_namespace() -> Result<(), RouteError> {
+    if NamespaceEvidence::gather().is_isolated() { Ok(()) } else { Err(RouteError::InitialNamespace) }
 }
 
 /// Refuses a network namespace that forwards packets. What cannot be read does not exist in this kernel.
 ///
 /// # Errors
 /// [`RouteError::Forwarding`].
-pub fn refuse_forwarding() -> Result<(), RouteError> {
+pub fn ensure_forwarding_disabled() -> Result<(), RouteError> {
     let forwards = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"]
         .into_iter()
         .any(|path| fs::read_to_string(path).is_ok_and(|value| value.trim() != "0"));
@@ -62,14 +62,14 @@ pub fn refuse_forwarding() -> Result<(), RouteError> {
 }
 
 /// The pid 1 that a container sees is not the machine's, so it proves nothing.
-fn same_namespace_as_machine_init() -> Option<bool> {
-    if link("/proc/self/ns/pid")? != INITIAL_PID_NAMESPACE {
+fn shares_netns_with_host_init() -> Option<bool> {
+    if link_target("/proc/self/ns/pid")? != INITIAL_PID_NAMESPACE {
         return None;
     }
-    Some(link("/proc/1/ns/net")? == link("/proc/self/ns/net")?)
+    Some(link_target("/proc/1/ns/net")? == link_target("/proc/self/ns/net")?)
 }
 
-fn link(path: &str) -> Option<String> {
+fn link_target(path: &str) -> Option<String> {
     fs::read_link(path).ok().map(|target| target.to_string_lossy().into_owned())
 }
 
@@ -86,29 +86,29 @@ fn exists(path: &str) -> Option<bool> {
 mod tests {
     use super::*;
 
-    fn evidence(file: Option<bool>, init: Option<bool>, own_user_namespace: bool) -> bool {
-        Evidence { initial_only_file: file, with_machine_init: init, own_user_namespace }.is_other_namespace()
+    fn is_isolated(file: Option<bool>, init: Option<bool>, own_user_namespace: bool) -> bool {
+        NamespaceEvidence { has_initial_sysctl: file, shared_with_host_init: init, own_user_namespace }.is_isolated()
     }
 
     #[test]
-    fn one_sign_of_the_initial_namespace_is_enough_to_refuse() {
+    fn rejects_any_initial_namespace_indicator() {
         for own_user_namespace in [false, true] {
-            assert!(!evidence(Some(true), Some(false), own_user_namespace));
-            assert!(!evidence(Some(false), Some(true), own_user_namespace));
-            assert!(!evidence(Some(true), None, own_user_namespace));
+            assert!(!is_isolated(Some(true), Some(false), own_user_namespace));
+            assert!(!is_isolated(Some(false), Some(true), own_user_namespace));
+            assert!(!is_isolated(Some(true), None, own_user_namespace));
         }
     }
 
     #[test]
-    fn no_sign_at_all_is_refused_too() {
-        assert!(!evidence(None, None, false));
+    fn rejects_unknown_namespace() {
+        assert!(!is_isolated(None, None, false));
     }
 
     #[test]
-    fn a_namespace_of_its_own_is_recognised_by_any_sign() {
-        assert!(evidence(Some(false), None, false), "container: pid 1 proves nothing");
-        assert!(evidence(None, Some(false), false), "no sysctls mounted");
-        assert!(evidence(None, None, true), "rootless: pid 1 is unreadable, the kernel guards the initial namespace");
-        assert!(evidence(Some(false), None, true));
+    fn accepts_any_isolation_indicator() {
+        assert!(is_isolated(Some(false), None, false), "container: pid 1 proves nothing");
+        assert!(is_isolated(None, Some(false), false), "no sysctls mounted");
+        assert!(is_isolated(None, None, true), "rootless: pid 1 is unreadable, the kernel guards the initial namespace");
+        assert!(is_isolated(Some(false), None, true));
     }
 }

@@ -8,7 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Length of every message, in bytes.
-pub(super) const LEN: usize = 24;
+pub(super) const MESSAGE_LEN: usize = 24;
 /// Stands where a message names no address.
 pub(super) const NO_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
@@ -33,7 +33,7 @@ pub(super) enum Status {
     Ok = 1,
     Item = 2,
     OutsideSubnet = 3,
-    NotOurs = 4,
+    NotOwned = 4,
     Kernel = 5,
     Malformed = 6,
     InitialNamespace = 7,
@@ -50,11 +50,11 @@ pub(super) struct Reply {
 }
 
 impl Request {
-    pub(super) fn encode(self) -> [u8; LEN] {
+    pub(super) fn encode(self) -> [u8; MESSAGE_LEN] {
         encode(self.op as u8, 0, self.ip)
     }
 
-    pub(super) fn parse(bytes: &[u8; LEN]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8; MESSAGE_LEN]) -> Option<Self> {
         let (op, errno, ip) = parse(bytes)?;
         let op = [Op::Add, Op::Remove, Op::List].into_iter().find(|known| *known as u8 == op)?;
         (errno == 0).then_some(Self { op, ip })
@@ -66,17 +66,17 @@ impl Reply {
         Self { status, errno: 0, ip }
     }
 
-    pub(super) fn encode(self) -> [u8; LEN] {
+    pub(super) fn encode(self) -> [u8; MESSAGE_LEN] {
         encode(self.status as u8, self.errno, self.ip)
     }
 
-    pub(super) fn parse(bytes: &[u8; LEN]) -> Option<Self> {
+    pub(super) fn parse(bytes: &[u8; MESSAGE_LEN]) -> Option<Self> {
         let (status, errno, ip) = parse(bytes)?;
         let all = [
             Status::Ok,
             Status::Item,
             Status::OutsideSubnet,
-            Status::NotOurs,
+            Status::NotOwned,
             Status::Kernel,
             Status::Malformed,
             Status::InitialNamespace,
@@ -89,7 +89,7 @@ impl Reply {
     }
 }
 
-fn encode(first: u8, errno: i32, ip: IpAddr) -> [u8; LEN] {
+fn encode(tag: u8, errno: i32, ip: IpAddr) -> [u8; MESSAGE_LEN] {
     let (family, address) = match ip {
         IpAddr::V4(ip) => {
             let [a, b, c, d] = ip.octets();
@@ -97,22 +97,22 @@ fn encode(first: u8, errno: i32, ip: IpAddr) -> [u8; LEN] {
         }
         IpAddr::V6(ip) => (6, ip.octets()),
     };
-    let mut bytes = [0; LEN];
-    bytes[0] = first;
+    let mut bytes = [0; MESSAGE_LEN];
+    bytes[0] = tag;
     bytes[1] = family;
     bytes[4..8].copy_from_slice(&errno.to_be_bytes());
     bytes[8..].copy_from_slice(&address);
     bytes
 }
 
-fn parse(bytes: &[u8; LEN]) -> Option<(u8, i32, IpAddr)> {
-    let [first, family, 0, 0, e0, e1, e2, e3, address @ ..] = *bytes else { return None };
+fn parse(bytes: &[u8; MESSAGE_LEN]) -> Option<(u8, i32, IpAddr)> {
+    let [tag, family, 0, 0, e0, e1, e2, e3, address @ ..] = *bytes else { return None };
     let ip = match (family, address) {
-        (4, [a, b, c, d, rest @ ..]) if rest == [0; 12] => IpAddr::V4(Ipv4Addr::new(a, b, c, d)),
+        (4, [a, b, c, d, padding @ ..]) if padding == [0; 12] => IpAddr::V4(Ipv4Addr::new(a, b, c, d)),
         (6, octets) => IpAddr::V6(Ipv6Addr::from(octets)),
         _ => return None,
     };
-    Some((first, i32::from_be_bytes([e0, e1, e2, e3]), ip))
+    Some((tag, i32::from_be_bytes([e0, e1, e2, e3]), ip))
 }
 
 #[cfg(test)]
@@ -120,12 +120,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_exactly_a_message_is_refused() {
-        let good = Request { op: Op::Add, ip: IpAddr::V4(Ipv4Addr::new(10, 64, 3, 11)) }.encode();
-        for (at, value) in [(0, 0), (0, 9), (1, 5), (2, 1), (3, 1), (7, 1), (12, 1), (23, 1)] {
-            let mut bad = good;
-            bad[at] = value;
-            assert_eq!(Request::parse(&bad), None, "byte {at} = {value}");
+    fn rejects_malformed_requests() {
+        let valid = Request { op: Op::Add, ip: IpAddr::V4(Ipv4Addr::new(10, 64, 3, 11)) }.encode();
+        for (offset, value) in [(0, 0), (0, 9), (1, 5), (2, 1), (3, 1), (7, 1), (12, 1), (23, 1)] {
+            let mut corrupted = valid;
+            corrupted[offset] = value;
+            assert_eq!(Request::parse(&corrupted), None, "byte {offset} = {value}");
         }
     }
 

@@ -9,7 +9,7 @@ use ipnet::{IpNet, Ipv6Net};
 
 /// What kind of rule asks for the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum DestinationKind {
     /// A rule that names a workload: private ranges are where workloads live.
     Workload,
     /// A rule that names this very address or a range around it.
@@ -20,7 +20,7 @@ pub enum Purpose {
 
 /// Why an address may not be dialled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Forbidden {
+pub enum ForbiddenReason {
     /// 0.0.0.0/8 and `::`, which mean the machine itself.
     Unspecified,
     /// The machine itself.
@@ -43,7 +43,7 @@ pub enum Forbidden {
     OwnAddress,
 }
 
-impl Forbidden {
+impl ForbiddenReason {
     /// For the record's detail.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -85,32 +85,32 @@ impl AddressGuard {
 
     /// Whether `address` may be dialled.
     #[must_use]
-    pub fn allows(&self, address: IpAddr, purpose: Purpose) -> bool {
-        self.check(address, purpose).is_ok()
+    pub fn allows(&self, address: IpAddr, kind: DestinationKind) -> bool {
+        self.check(address, kind).is_ok()
     }
 
     /// As [`AddressGuard::allows`], with the reason.
     ///
     /// # Errors
     /// Why it may not.
-    pub fn check(&self, address: IpAddr, purpose: Purpose) -> Result<(), Forbidden> {
+    pub fn check(&self, address: IpAddr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
         if self.is_lab(address) {
             return Ok(());
         }
         match address {
-            IpAddr::V4(v4) => check_v4(v4, purpose),
+            IpAddr::V4(v4) => check_v4(v4, kind),
             IpAddr::V6(v6) => match self.embedded_v4(v6) {
-                Embedded::V4(v4) => check_v4(v4, purpose),
-                Embedded::Hidden => Err(Forbidden::Tunnel),
-                Embedded::None => check_v6(v6, purpose),
+                EmbeddedIpv4::V4(v4) => check_v4(v4, kind),
+                EmbeddedIpv4::Opaque => Err(ForbiddenReason::Tunnel),
+                EmbeddedIpv4::None => check_v6(v6, kind),
             },
         }
     }
 
-    fn embedded_v4(&self, address: Ipv6Addr) -> Embedded {
+    fn embedded_v4(&self, address: Ipv6Addr) -> EmbeddedIpv4 {
         if self.nat64.iter().any(|prefix| prefix.contains(&address)) {
             let [.., high, low] = address.segments();
-            return Embedded::join(high, low);
+            return EmbeddedIpv4::from_segments(high, low);
         }
         embedded_v4(address)
     }
@@ -128,65 +128,65 @@ const METADATA_V6: [Ipv6Addr; 6] = [
     Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
 ];
 
-fn check_v4(address: Ipv4Addr, purpose: Purpose) -> Result<(), Forbidden> {
+fn check_v4(address: Ipv4Addr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
     match address.octets() {
-        [0, ..] => Err(Forbidden::Unspecified),
-        [127, ..] => Err(Forbidden::Loopback),
-        [169, 254, ..] => Err(Forbidden::LinkLocal),
-        _ if METADATA_V4.contains(&address) => Err(Forbidden::Metadata),
-        [224..=239, ..] | [255, 255, 255, 255] => Err(Forbidden::Multicast),
-        [240..=255, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [192, 88, 99, _] => Err(Forbidden::Reserved),
-        _ if address.is_documentation() => Err(Forbidden::Reserved),
-        [100, 64..=127, ..] => private(purpose),
-        _ if address.is_private() => private(purpose),
+        [0, ..] => Err(ForbiddenReason::Unspecified),
+        [127, ..] => Err(ForbiddenReason::Loopback),
+        [169, 254, ..] => Err(ForbiddenReason::LinkLocal),
+        _ if METADATA_V4.contains(&address) => Err(ForbiddenReason::Metadata),
+        [224..=239, ..] | [255, 255, 255, 255] => Err(ForbiddenReason::Multicast),
+        [240..=255, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [192, 88, 99, _] => Err(ForbiddenReason::Reserved),
+        _ if address.is_documentation() => Err(ForbiddenReason::Reserved),
+        [100, 64..=127, ..] => check_private(kind),
+        _ if address.is_private() => check_private(kind),
         _ => Ok(()),
     }
 }
 
-fn check_v6(address: Ipv6Addr, purpose: Purpose) -> Result<(), Forbidden> {
+fn check_v6(address: Ipv6Addr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
     match address.segments() {
-        [0, 0, 0, 0, 0, 0, 0, 0] => Err(Forbidden::Unspecified),
-        [0, 0, 0, 0, 0, 0, 0, 1] => Err(Forbidden::Loopback),
+        [0, 0, 0, 0, 0, 0, 0, 0] => Err(ForbiddenReason::Unspecified),
+        [0, 0, 0, 0, 0, 0, 0, 1] => Err(ForbiddenReason::Loopback),
         // Link-local, and the site-local range, which is no longer in use.
-        [0xfe80..=0xfeff, ..] => Err(Forbidden::LinkLocal),
-        [0xff00..=0xffff, ..] => Err(Forbidden::Multicast),
-        _ if METADATA_V6.contains(&address) => Err(Forbidden::Metadata),
+        [0xfe80..=0xfeff, ..] => Err(ForbiddenReason::LinkLocal),
+        [0xff00..=0xffff, ..] => Err(ForbiddenReason::Multicast),
+        _ if METADATA_V6.contains(&address) => Err(ForbiddenReason::Metadata),
         // ISATAP interface identifiers carry an IPv4 address that some stacks tunnel to.
-        [_, _, _, _, 0 | 0x0200, 0x5efe, ..] => Err(Forbidden::Tunnel),
+        [_, _, _, _, 0 | 0x0200, 0x5efe, ..] => Err(ForbiddenReason::Tunnel),
         // Documentation, twice; benchmarks; ORCHID, twice.
-        [0x2001, 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] | [0x2001, 2 | 0x10..=0x2f, ..] => Err(Forbidden::Reserved),
-        [0xfc00..=0xfdff, ..] => private(purpose),
+        [0x2001, 0x0db8, ..] | [0x3fff, 0..=0x0fff, ..] | [0x2001, 2 | 0x10..=0x2f, ..] => Err(ForbiddenReason::Reserved),
+        [0xfc00..=0xfdff, ..] => check_private(kind),
         [0x2000..=0x3fff, ..] => Ok(()),
-        _ => Err(Forbidden::Reserved),
+        _ => Err(ForbiddenReason::Reserved),
     }
 }
 
-fn private(purpose: Purpose) -> Result<(), Forbidden> {
-    if purpose == Purpose::External { Err(Forbidden::Private) } else { Ok(()) }
+fn check_private(kind: DestinationKind) -> Result<(), ForbiddenReason> {
+    if kind == DestinationKind::External { Err(ForbiddenReason::Private) } else { Ok(()) }
 }
 
-enum Embedded {
+enum EmbeddedIpv4 {
     V4(Ipv4Addr),
-    Hidden,
+    Opaque,
     None,
 }
 
-impl Embedded {
-    fn join(high: u16, low: u16) -> Self {
+impl EmbeddedIpv4 {
+    fn from_segments(high: u16, low: u16) -> Self {
         let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
         Self::V4(Ipv4Addr::new(a, b, c, d))
     }
 }
 
-fn embedded_v4(address: Ipv6Addr) -> Embedded {
+fn embedded_v4(address: Ipv6Addr) -> EmbeddedIpv4 {
     match address.segments() {
-        [0, 0, 0, 0, 0, 0, 0, 0 | 1] => Embedded::None,
-        [0, 0, 0, 0, 0, 0 | 0xffff, high, low] => Embedded::join(high, low),
-        [0x0064, 0xff9b, 0, 0, 0, 0, high, low] => Embedded::join(high, low),
-        [0x0064, 0xff9b, 1, ..] => Embedded::Hidden,
-        [0x2002, high, low, ..] => Embedded::join(high, low),
-        [0x2001, 0, ..] => Embedded::Hidden,
-        _ => Embedded::None,
+        [0, 0, 0, 0, 0, 0, 0, 0 | 1] => EmbeddedIpv4::None,
+        [0, 0, 0, 0, 0, 0 | 0xffff, high, low] => EmbeddedIpv4::from_segments(high, low),
+        [0x0064, 0xff9b, 0, 0, 0, 0, high, low] => EmbeddedIpv4::from_segments(high, low),
+        [0x0064, 0xff9b, 1, ..] => EmbeddedIpv4::Opaque,
+        [0x2002, high, low, ..] => EmbeddedIpv4::from_segments(high, low),
+        [0x2001, 0, ..] => EmbeddedIpv4::Opaque,
+        _ => EmbeddedIpv4::None,
     }
 }
 

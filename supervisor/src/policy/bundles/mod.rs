@@ -11,10 +11,10 @@ mod store;
 mod verifier;
 
 /// Largest bundle or file of keys that is read: what the verifier would unpack at most.
-pub const MAX_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
+pub const MAX_BUNDLE_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 
-pub use feed::{BundleFeed, OnActivate, Outcome};
-pub use http::{FetchError, Timing};
-pub use refusal::Refusal;
+pub use feed::{BundleFeed, OnActivate, FeedOutcome};
+pub use http::{BundleFetchError, FetchTiming};
+pub use refusal::BundleRejection;
 pub use status::{FeedStatus, LastError};
-pub use store::{BundleStore, KEPT, StoreError};
+pub use store::{BundleStore, MAX_STORED_BUNDLES, StoreError};

@@ -5,24 +5,24 @@ use nova_daemon::file_watch::ReadError;
 use nova_engine::engine::LoadError;
 use thiserror::Error;
 
-use super::http::FetchError;
+use super::http::BundleFetchError;
 use super::store::StoreError;
 
 /// Why a bundle was not taken. The text says what to do; [`Refusal::reason`] is the closed set for metrics and status.
 #[derive(Debug, Error)]
-pub enum Refusal {
+pub enum BundleRejection {
     /// The bundle's file cannot be read.
     #[error(transparent)]
     Read(ReadError),
     /// The server gave no bundle.
     #[error(transparent)]
-    Fetch(FetchError),
+    Fetch(BundleFetchError),
     /// The verifier keys cannot be read.
     #[error("verifier keys: {0}")]
     Keys(ReadError),
     /// The verifier keys are not of the form we read.
     #[error("verifier keys: {0}")]
-    KeyForm(KeyError),
+    KeyFormat(KeyError),
     /// The bundle does not verify.
     #[error("{0}; publish a bundle that nova-policy made and signed for this node")]
     Bundle(BundleError),
@@ -37,13 +37,13 @@ pub enum Refusal {
     NoSerial,
     /// The bundle is older than one that was active.
     #[error(
-        "serial {offered} is too old, {wanted} or more is needed; publish with a higher serial, also to go back to older rules"
+        "serial {offered} is too old, {minimum} or more is needed; publish with a higher serial, also to go back to older rules"
     )]
     Serial {
         /// Serial of the bundle.
         offered: u64,
         /// Least serial that would be accepted.
-        wanted: u64,
+        minimum: u64,
     },
     /// A stored bundle is not the one that its name says.
     #[error("the stored bundle {named} has serial {found} inside; remove it from the store")]
@@ -61,7 +61,7 @@ pub enum Refusal {
     Store(StoreError),
 }
 
-impl Refusal {
+impl BundleRejection {
     /// The label, out of a closed set.
     #[must_use]
     pub fn reason(&self) -> &'static str {
@@ -69,13 +69,13 @@ impl Refusal {
             Self::Read(ReadError::Missing(_)) => "bundle_missing",
             Self::Read(ReadError::TooLarge { .. }) => "too_large",
             Self::Read(_) => "bundle_unreadable",
-            Self::Fetch(FetchError::Ca(_)) => "server_ca",
-            Self::Fetch(FetchError::Unreachable { .. }) => "server_unreachable",
-            Self::Fetch(FetchError::TimedOut { .. }) => "server_timeout",
-            Self::Fetch(FetchError::Redirect { .. }) => "server_redirect",
-            Self::Fetch(FetchError::Status { .. }) => "server_status",
-            Self::Fetch(FetchError::TooLarge { .. }) => "too_large",
-            Self::Keys(_) | Self::KeyForm(_) => "verification_keys",
+            Self::Fetch(BundleFetchError::Ca(_)) => "server_ca",
+            Self::Fetch(BundleFetchError::Unreachable { .. }) => "server_unreachable",
+            Self::Fetch(BundleFetchError::TimedOut { .. }) => "server_timeout",
+            Self::Fetch(BundleFetchError::Redirect { .. }) => "server_redirect",
+            Self::Fetch(BundleFetchError::Status { .. }) => "server_status",
+            Self::Fetch(BundleFetchError::TooLarge { .. }) => "too_large",
+            Self::Keys(_) | Self::KeyFormat(_) => "verification_keys",
             Self::Bundle(error) => error.reason(),
             Self::ForOneWorkload(_) => "for_one_workload",
             Self::NoSerial => "no_serial",
@@ -87,14 +87,14 @@ impl Refusal {
     }
 
     /// Whether a stored bundle is not what was stored there. Whatever else is wrong with one, it was active once.
-    pub(super) fn is_damage(&self) -> bool {
+    pub(super) fn is_corruption(&self) -> bool {
         matches!(self, Self::Read(_) | Self::Bundle(BundleError::Archive(_)) | Self::Misnamed { .. })
     }
 
     /// Whether the cause may pass although neither file changes: the clock moves, disks are emptied, writers finish.
-    pub(super) fn may_pass(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Store(_) | Self::Read(ReadError::Changing(_) | ReadError::Io { .. }) => true,
+            Self::Store(_) | Self::Read(ReadError::ChangedDuringRead(_) | ReadError::Io { .. }) => true,
             Self::Bundle(error) => matches!(error, BundleError::Expired(_) | BundleError::NotYetValid(_)),
             _ => false,
         }

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 
-use super::refusal::Refusal;
+use super::refusal::BundleRejection;
 
 /// The active bundle, apart from its policy.
-pub(super) struct Live {
+pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
     pub(super) sha256: String,
@@ -19,48 +19,48 @@ pub(super) struct Live {
 
 /// Everything that changes while the feed runs.
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) live: Option<Live>,
+pub(super) struct FeedState {
+    pub(super) active: Option<ActiveBundle>,
     /// Highest serial ever stored: nothing older is accepted.
-    pub(super) mark: u64,
+    pub(super) highest_serial: u64,
     failures: BTreeMap<&'static str, u64>,
     last_error: Option<LastError>,
     stale_warned: Option<u64>,
 }
 
-impl State {
+impl FeedState {
     /// Counts a failure; true when it is not the one that was reported last.
-    pub(super) fn fail(&mut self, refusal: &Refusal, now: SystemTime) -> bool {
-        let (reason, message) = (refusal.reason(), refusal.to_string());
+    pub(super) fn record_failure(&mut self, rejection: &BundleRejection, now: SystemTime) -> bool {
+        let (reason, message) = (rejection.reason(), rejection.to_string());
         *self.failures.entry(reason).or_default() += 1;
-        let known = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);
-        if !known {
+        let is_repeat = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);
+        if !is_repeat {
             self.last_error = Some(LastError { reason, message, time: rfc3339(now) });
         }
-        !known
+        !is_repeat
     }
 
     /// The file is good (again).
-    pub(super) fn recovered(&mut self) {
+    pub(super) fn clear_error(&mut self) {
         self.last_error = None;
     }
 
     /// True once per serial.
-    pub(super) fn warn_stale(&mut self, serial: u64) -> bool {
+    pub(super) fn should_warn_stale(&mut self, serial: u64) -> bool {
         self.stale_warned.replace(serial) != Some(serial)
     }
 
     pub(super) fn status(&self, now: SystemTime) -> FeedStatus {
-        let live = self.live.as_ref();
-        let expires = live.and_then(|live| live.expires);
-        let denies_at = live.and_then(|live| live.expires?.checked_add(live.grace));
+        let active = self.active.as_ref();
+        let expires = active.and_then(|active| active.expires);
+        let denies_at = active.and_then(|active| active.expires?.checked_add(active.grace));
         FeedStatus {
-            revision: live.map(|live| live.revision.clone()),
-            serial: live.map(|live| live.serial),
-            activated: live.map(|live| rfc3339(live.activated)),
+            revision: active.map(|active| active.revision.clone()),
+            serial: active.map(|active| active.serial),
+            activated: active.map(|active| rfc3339(active.activated)),
             expires: expires.map(rfc3339),
             denies_at: denies_at.map(rfc3339),
-            stale: expires.is_some_and(|at| now >= at),
+            stale: expires.is_some_and(|expiry| now >= expiry),
             last_error: self.last_error.clone(),
             failures: self.failures.clone(),
         }
@@ -101,6 +101,6 @@ pub struct LastError {
 
 fn rfc3339(time: SystemTime) -> String {
     // The formatter panics outside the years 1970 to 9999, and an expiry comes from outside.
-    let last = SystemTime::UNIX_EPOCH + Duration::from_secs(253_402_300_799);
-    humantime::format_rfc3339_seconds(time.clamp(SystemTime::UNIX_EPOCH, last)).to_string()
+    let max_time = SystemTime::UNIX_EPOCH + Duration::from_secs(253_402_300_799);
+    humantime::format_rfc3339_seconds(time.clamp(SystemTime::UNIX_EPOCH, max_time)).to_string()
 }

@@ -13,15 +13,15 @@ use nova_daemon::file_watch::ReadError;
 use nova_daemon::{file_watch, files};
 use thiserror::Error;
 
-use super::MAX_BYTES;
+use super::MAX_BUNDLE_BYTES;
 
 /// How many bundles are kept, the live one included: the revisions that `replay` can go back to.
-pub const KEPT: usize = 16;
+pub const MAX_STORED_BUNDLES: usize = 16;
 
 const PREFIX: &str = "bundle-";
 const SUFFIX: &str = ".tar.gz";
-const HALF_WRITTEN: &str = ".tar.gz.tmp";
-const LOCK: &str = "lock";
+const TEMP_SUFFIX: &str = ".tar.gz.tmp";
+const LOCK_FILE: &str = "lock";
 
 /// Why the store cannot be used.
 #[derive(Debug, Error)]
@@ -38,12 +38,12 @@ pub enum StoreError {
         source: io::Error,
     },
     /// Others could replace bundles, or take the mark away.
-    #[error("{path} can be changed by others ({why}); run: chown <supervisor's user> and chmod 0700 on it", path = path.display())]
+    #[error("{path} can be changed by others ({reason}); run: chown <supervisor's user> and chmod 0700 on it", path = path.display())]
     Unsafe {
         /// The folder.
         path: PathBuf,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// Another supervisor works with it.
     #[error("{path} is in use by the supervisor with pid {pid}; each instance needs a policy.store of its own", path = path.display())]
@@ -70,9 +70,9 @@ impl BundleStore {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::create(dir)?;
         check_owner(dir)?;
-        let lock = take_lock(dir)?;
+        let lock = acquire_lock(dir)?;
         let store = Self { dir: dir.to_owned(), _lock: lock };
-        store.remove_half_written()?;
+        store.remove_temp_files()?;
         Ok(store)
     }
 
@@ -81,7 +81,7 @@ impl BundleStore {
     /// # Errors
     /// Those of mkdir(2).
     pub fn create(dir: &Path) -> Result<(), StoreError> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error("create", dir))
     }
 
     /// Whether [`BundleStore::open`] could use the folder if no other supervisor had it; changes nothing.
@@ -93,11 +93,11 @@ impl BundleStore {
             check_owner(dir)?;
         }
         // A missing folder would be created, with all missing folders above it.
-        let there = dir.ancestors().find(|folder| folder.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
-        if !there.is_dir() {
-            return Err(StoreError::Unsafe { path: there.to_owned(), why: "it is not a folder".to_owned() });
+        let existing = dir.ancestors().find(|dir| dir.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
+        if !existing.is_dir() {
+            return Err(StoreError::Unsafe { path: existing.to_owned(), reason: "it is not a folder".to_owned() });
         }
-        files::may_write(there).map_err(failed("write to", there))
+        files::check_writable(existing).map_err(io_error("write to", existing))
     }
 
     /// Serials of the stored bundles, newest first.
@@ -105,7 +105,7 @@ impl BundleStore {
     /// # Errors
     /// When the folder cannot be read.
     pub fn serials(&self) -> Result<Vec<u64>, StoreError> {
-        let mut serials: Vec<u64> = self.names()?.iter().filter_map(|name| serial_of(name)).collect();
+        let mut serials: Vec<u64> = self.names()?.iter().filter_map(|name| parse_serial(name)).collect();
         serials.sort_unstable_by(|a, b| b.cmp(a));
         Ok(serials)
     }
@@ -115,7 +115,7 @@ impl BundleStore {
     /// # Errors
     /// When there is none, or it cannot be read.
     pub fn read(&self, serial: u64) -> Result<Vec<u8>, ReadError> {
-        file_watch::read(&self.path(serial), MAX_BYTES)
+        file_watch::read(&self.path(serial), MAX_BUNDLE_BYTES)
     }
 
     /// Puts a bundle on disk, so that it is there whole, or not at all, whatever happens; and drops the oldest ones.
@@ -123,17 +123,17 @@ impl BundleStore {
     /// # Errors
     /// When it cannot be written; what was there before is untouched.
     pub fn save(&self, serial: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let half = self.dir.join(format!("{PREFIX}{serial}{HALF_WRITTEN}"));
-        let written = write_synced(&half, bytes).and_then(|()| fs::rename(&half, self.path(serial)));
-        if let Err(error) = written {
+        let temp_path = self.dir.join(format!("{PREFIX}{serial}{TEMP_SUFFIX}"));
+        let result = write_synced(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, self.path(serial)));
+        if let Err(error) = result {
             // A full disk must not stay full of our half-written file.
-            let _ = fs::remove_file(&half);
-            return Err(failed("write", &half)(error));
+            let _ = fs::remove_file(&temp_path);
+            return Err(io_error("write", &temp_path)(error));
         }
         self.sync_dir()?;
-        for old in self.serials()?.into_iter().skip(KEPT) {
+        for old in self.serials()?.into_iter().skip(MAX_STORED_BUNDLES) {
             let path = self.path(old);
-            fs::remove_file(&path).map_err(failed("remove", &path))?;
+            fs::remove_file(&path).map_err(io_error("remove", &path))?;
         }
         Ok(())
     }
@@ -143,58 +143,58 @@ impl BundleStore {
     }
 
     fn names(&self) -> Result<Vec<String>, StoreError> {
-        let entries = fs::read_dir(&self.dir).map_err(failed("list", &self.dir))?;
+        let entries = fs::read_dir(&self.dir).map_err(io_error("list", &self.dir))?;
         let name = |entry: io::Result<fs::DirEntry>| entry.ok()?.file_name().into_string().ok();
         Ok(entries.filter_map(name).collect())
     }
 
-    fn remove_half_written(&self) -> Result<(), StoreError> {
+    fn remove_temp_files(&self) -> Result<(), StoreError> {
         for name in self.names()? {
-            if name.starts_with(PREFIX) && name.ends_with(HALF_WRITTEN) {
+            if name.starts_with(PREFIX) && name.ends_with(TEMP_SUFFIX) {
                 let path = self.dir.join(name);
-                fs::remove_file(&path).map_err(failed("remove", &path))?;
+                fs::remove_file(&path).map_err(io_error("remove", &path))?;
             }
         }
         Ok(())
     }
 
     fn sync_dir(&self) -> Result<(), StoreError> {
-        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", &self.dir))
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))
     }
 }
 
 fn check_owner(dir: &Path) -> Result<(), StoreError> {
-    let meta = fs::symlink_metadata(dir).map_err(failed("look at", dir))?;
-    let own = nix::unistd::geteuid().as_raw();
-    let why = if !meta.is_dir() {
+    let meta = fs::symlink_metadata(dir).map_err(io_error("look at", dir))?;
+    let euid = nix::unistd::geteuid().as_raw();
+    let reason = if !meta.is_dir() {
         Some("it is not a folder itself".to_owned())
-    } else if meta.uid() != own && meta.uid() != 0 {
+    } else if meta.uid() != euid && meta.uid() != 0 {
         Some(format!("it belongs to uid {}", meta.uid()))
     } else if meta.mode() & 0o022 != 0 {
         Some(format!("its mode is {:o}", meta.mode() & 0o7777))
     } else {
         None
     };
-    why.map_or(Ok(()), |why| Err(StoreError::Unsafe { path: dir.to_owned(), why }))
+    reason.map_or(Ok(()), |reason| Err(StoreError::Unsafe { path: dir.to_owned(), reason }))
 }
 
-fn take_lock(dir: &Path) -> Result<File, StoreError> {
-    let path = dir.join(LOCK);
+fn acquire_lock(dir: &Path) -> Result<File, StoreError> {
+    let path = dir.join(LOCK_FILE);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
-    let mut file = options.open(&path).map_err(failed("open", &path))?;
+    let mut file = options.open(&path).map_err(io_error("open", &path))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
-            let told = (&file).take(20).read_to_string(&mut pid);
-            let pid = if told.is_ok() && !pid.is_empty() { pid } else { "unknown".into() };
+            let read_result = (&file).take(20).read_to_string(&mut pid);
+            let pid = if read_result.is_ok() && !pid.is_empty() { pid } else { "unknown".into() };
             return Err(StoreError::InUse { path: dir.to_owned(), pid });
         }
-        Err(TryLockError::Error(error)) => return Err(failed("lock", &path)(error)),
+        Err(TryLockError::Error(error)) => return Err(io_error("lock", &path)(error)),
     }
     let pid = std::process::id().to_string();
-    file.set_len(0).and_then(|()| file.write_all(pid.as_bytes())).map_err(failed("write", &path))?;
+    file.set_len(0).and_then(|()| file.write_all(pid.as_bytes())).map_err(io_error("write", &path))?;
     Ok(file)
 }
 
@@ -207,14 +207,14 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn serial_of(name: &str) -> Option<u64> {
+fn parse_serial(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
     // Only names that `save` writes: no sign, no leading zeros.
     let serial: u64 = digits.parse().ok()?;
     (serial.to_string() == digits).then_some(serial)
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Io { action, path, source }
 }

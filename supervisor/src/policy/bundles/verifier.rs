@@ -10,8 +10,8 @@ use nova_engine::engine::Policy;
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::WorkloadId;
 
-use super::MAX_BYTES;
-use super::refusal::Refusal;
+use super::MAX_BUNDLE_BYTES;
+use super::refusal::BundleRejection;
 
 /// What a bundle is checked against.
 pub(super) struct Verifier {
@@ -28,7 +28,7 @@ impl Verifier {
     }
 
     /// The same for a node of this trust domain.
-    pub(super) fn of(self, trust_domain: &str) -> Self {
+    pub(super) fn with_trust_domain(self, trust_domain: &str) -> Self {
         Self { trust_domain: trust_domain.to_owned(), ..self }
     }
 
@@ -37,24 +37,24 @@ impl Verifier {
         Self { dedicated, ..self }
     }
 
-    pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, Refusal> {
-        Policy::load_in(bundle, &self.trust_domain).map_err(Refusal::Load)
+    pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
+        Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(BundleRejection::Load)
     }
 
     /// Makes the policy and has it decide the vectors that came with it.
-    pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, Refusal> {
+    pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleRejection> {
         let policy = self.load(bundle)?;
-        policy.self_test().map_err(Refusal::Load)?;
+        policy.self_test().map_err(BundleRejection::Load)?;
         // Every data-plane thread decides with a virtual machine of its own. None is made while a request waits.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        policy.warm(threads).map_err(Refusal::Load)?;
+        policy.warm(threads).map_err(BundleRejection::Load)?;
         Ok(policy)
     }
 
     /// Verifies a bundle that may be past its expiry by `grace`.
-    pub(super) fn check(&self, bytes: &[u8], now: SystemTime, grace: Duration) -> Result<VerifiedBundle, Refusal> {
-        let keys = file_watch::read(&self.keys, MAX_BYTES).map_err(Refusal::Keys)?;
-        let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(Refusal::KeyForm)?;
+    pub(super) fn verify(&self, bytes: &[u8], now: SystemTime, grace: Duration) -> Result<VerifiedBundle, BundleRejection> {
+        let keys = file_watch::read(&self.keys, MAX_BUNDLE_BYTES).map_err(BundleRejection::Keys)?;
+        let keys = VerifyKeys::from_json(&String::from_utf8_lossy(&keys)).map_err(BundleRejection::KeyFormat)?;
         let options = VerifyOptions {
             keys: &keys,
             key_id: self.key_id.as_deref(),
@@ -63,16 +63,16 @@ impl Verifier {
             stale_grace: grace.as_secs(),
             newer_than: None,
         };
-        let bundle = nova_engine::verify(bytes, &options).map_err(Refusal::Bundle)?;
-        let own = self.dedicated.as_ref().map(WorkloadId::as_str);
+        let bundle = nova_engine::verify(bytes, &options).map_err(BundleRejection::Bundle)?;
+        let dedicated = self.dedicated.as_ref().map(WorkloadId::as_str);
         match bundle.manifest().only() {
-            Some(only) if own != Some(only) => Err(Refusal::ForOneWorkload(only.to_owned())),
+            Some(only) if dedicated != Some(only) => Err(BundleRejection::ForOneWorkload(only.to_owned())),
             _ => Ok(bundle),
         }
     }
 }
 
 /// The serial of a bundle; a policy cannot be made without one.
-pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, Refusal> {
-    bundle.manifest().serial().ok_or(Refusal::NoSerial)
+pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, BundleRejection> {
+    bundle.manifest().serial().ok_or(BundleRejection::NoSerial)
 }

@@ -6,61 +6,61 @@ use rustls::AlertDescription;
 use rustls::server::Acceptor;
 use tokio::io::AsyncReadExt;
 
-pub use self::tracker::{Expected, Tracker, Violation};
+pub use self::tracker::{ExpectedTls, SniTracker, SniViolation};
 use crate::net::stream::Stream;
 
 /// Content type of a handshake record. No HTTP request starts with this byte.
 pub(crate) const HANDSHAKE: u8 = 0x16;
 /// Audit details of `sni_mismatch`.
-pub(crate) const ANOTHER_NAME: &str = "another_name";
-pub(crate) const NO_NAME: &str = "no_name";
+pub(crate) const DIFFERENT_SNI: &str = "another_name";
+pub(crate) const NO_SNI: &str = "no_name";
 pub(crate) const MALFORMED: &str = "hello_malformed";
 pub(crate) const TOO_LONG: &str = "hello_too_long";
 /// Longest accepted ClientHello, in bytes. Longer ones are padded to evade checks like this one.
-const HELLO_MAX: usize = 16 * 1024;
+const MAX_HELLO_LEN: usize = 16 * 1024;
 
 /// The outcome of reading a ClientHello from a stream.
-pub(crate) enum Hello {
+pub(crate) enum HelloOutcome {
     /// Its server name, if any, in lower case and without a final dot.
-    Names(Option<String>),
+    Parsed(Option<String>),
     /// It is unacceptable to a TLS 1.2 or 1.3 server. Holds the alert for the client.
-    Unacceptable(Vec<u8>),
+    Rejected(Vec<u8>),
     /// It was not complete after 16 KiB.
     TooLong,
     /// The client closed the connection.
-    Ended,
+    Closed,
 }
 
 /// Reads a ClientHello into `first`, which holds the part that has arrived already. Has no timeout.
-pub(crate) async fn hello(stream: &mut Stream, first: &mut Vec<u8>) -> Hello {
+pub(crate) async fn read_client_hello(stream: &mut Stream, first: &mut Vec<u8>) -> HelloOutcome {
     let mut buffer = vec![0; 4096];
     loop {
         match parse(first) {
             Some(hello) => return hello,
-            None if first.len() >= HELLO_MAX => return Hello::TooLong,
+            None if first.len() >= MAX_HELLO_LEN => return HelloOutcome::TooLong,
             None => {}
         }
         match stream.read(&mut buffer).await {
             Ok(read @ 1..) => first.extend_from_slice(&buffer[..read]),
-            Ok(_) | Err(_) => return Hello::Ended,
+            Ok(_) | Err(_) => return HelloOutcome::Closed,
         }
     }
 }
 
 /// Encodes a fatal alert as a plaintext record.
-pub(crate) fn fatal(alert: AlertDescription) -> Vec<u8> {
+pub(crate) fn fatal_alert(alert: AlertDescription) -> Vec<u8> {
     vec![0x15, 3, 3, 0, 2, 2, u8::from(alert)]
 }
 
 /// Returns `None` if the ClientHello is incomplete.
-fn parse(mut records: &[u8]) -> Option<Hello> {
+fn parse(mut records: &[u8]) -> Option<HelloOutcome> {
     let mut acceptor = Acceptor::default();
     while !records.is_empty() && matches!(acceptor.read_tls(&mut records), Ok(1..)) {
         match acceptor.accept() {
             Ok(None) => {}
             Ok(Some(accepted)) => {
                 let hello = accepted.client_hello();
-                return Some(Hello::Names(
+                return Some(HelloOutcome::Parsed(
                     hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()),
                 ));
             }
@@ -68,7 +68,7 @@ fn parse(mut records: &[u8]) -> Option<Hello> {
                 let mut bytes = Vec::new();
                 // Writing to memory cannot fail.
                 let _ = alert.write_all(&mut bytes);
-                return Some(Hello::Unacceptable(bytes));
+                return Some(HelloOutcome::Rejected(bytes));
             }
         }
     }
@@ -100,7 +100,7 @@ pub(crate) mod tests {
         let body = [&[3, 2][..], &[7; 32], &[0], &[0, 4, 0xc0, 0x13, 0, 0x2f], &[1, 0]].concat();
         let record = [&[HANDSHAKE, 3, 1, 0, 47, 1, 0, 0, 43][..], &body].concat();
         assert!(
-            matches!(parse(&record), Some(Hello::Unacceptable(alert)) if matches!(alert[..], [0x15, 3, _, 0, 2, 2, _]))
+            matches!(parse(&record), Some(HelloOutcome::Rejected(alert)) if matches!(alert[..], [0x15, 3, _, 0, 2, 2, _]))
         );
     }
 }

@@ -1,16 +1,16 @@
 //! The size line of a chunk, and the end of its data.
 
-use super::Refusal;
-use super::line::{bad_byte, check_text};
+use super::RejectReason;
+use super::line::{classify_bad_byte, check_text};
 
 /// Most digits: 16 hold every size that is accepted.
-const DIGITS_MAX: usize = 16;
+const MAX_DIGITS: usize = 16;
 /// Most digits in the size line of an app, and most bytes between them and the line's end.
-const MORE_MAX: usize = 1024;
+const MAX_PADDING: usize = 1024;
 
 /// The size line of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct ChunkSizeLine {
     pub(super) size: u64,
     /// Bytes of the line.
     pub(super) length: usize,
@@ -20,35 +20,35 @@ pub(super) struct Size {
 
 /// Reads `size CRLF`, or `None` while the line is not whole. Clients need no extensions, and parsers disagree about where these
 /// end. An app may pad the size with zeros and spaces and write an extension behind it; none of that is passed on.
-pub(super) fn chunk_size(input: &[u8], is_answer: bool) -> Result<Option<Size>, Refusal> {
-    let (size, digits) = hex(input, if is_answer { MORE_MAX } else { DIGITS_MAX })?;
-    let more = if is_answer && digits > 0 { extension(&input[digits..])? } else { 0 };
-    match (digits, &input[digits + more..]) {
+pub(super) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option<ChunkSizeLine>, RejectReason> {
+    let (size, digits) = parse_hex(input, if is_response { MAX_PADDING } else { MAX_DIGITS })?;
+    let extra = if is_response && digits > 0 { extension_len(&input[digits..])? } else { 0 };
+    match (digits, &input[digits + extra..]) {
         (_, []) | (1.., [b'\r']) => Ok(None),
         (1.., [b'\r', b'\n', ..]) => {
-            Ok(Some(Size { size, length: digits + more + 2, is_plain: more == 0 && digits <= DIGITS_MAX }))
+            Ok(Some(ChunkSizeLine { size, length: digits + extra + 2, is_plain: extra == 0 && digits <= MAX_DIGITS }))
         }
-        (_, [b'\n', ..]) => Err(Refusal::BareLf),
-        (_, [other, ..]) => Err(bad_byte(*other).filter(|_| *other != b'\r').unwrap_or(Refusal::BadChunk)),
+        (_, [b'\n', ..]) => Err(RejectReason::BareLf),
+        (_, [other, ..]) => Err(classify_bad_byte(*other).filter(|_| *other != b'\r').unwrap_or(RejectReason::BadChunk)),
     }
 }
 
 /// How much stands between a size and the end of its line: spaces, an extension, or nothing.
-fn extension(input: &[u8]) -> Result<usize, Refusal> {
+fn extension_len(input: &[u8]) -> Result<usize, RejectReason> {
     let end = input.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(input.len());
     check_text(&input[..end], false)?;
-    let is_one = matches!(input[..end].trim_ascii_start(), [] | [b';', ..]);
-    if is_one && end <= MORE_MAX { Ok(end) } else { Err(Refusal::BadChunk) }
+    let is_valid = matches!(input[..end].trim_ascii_start(), [] | [b';', ..]);
+    if is_valid && end <= MAX_PADDING { Ok(end) } else { Err(RejectReason::BadChunk) }
 }
 
 /// The number at the begin, and its digits.
-fn hex(input: &[u8], most: usize) -> Result<(u64, usize), Refusal> {
+fn parse_hex(input: &[u8], max_digits: usize) -> Result<(u64, usize), RejectReason> {
     let mut size: u64 = 0;
     let mut digits = 0;
     for &byte in input {
         let Some(digit) = char::from(byte).to_digit(16) else { break };
-        if digits == most || size > (u64::MAX >> 5) {
-            return Err(Refusal::BadChunk);
+        if digits == max_digits || size > (u64::MAX >> 5) {
+            return Err(RejectReason::BadChunk);
         }
         size = size << 4 | u64::from(digit);
         digits += 1;
@@ -57,11 +57,11 @@ fn hex(input: &[u8], most: usize) -> Result<(u64, usize), Refusal> {
 }
 
 /// The CRLF after a chunk's data: 0 when it is not whole yet.
-pub(super) fn chunk_end(input: &[u8]) -> Result<usize, Refusal> {
+pub(super) fn parse_chunk_end(input: &[u8]) -> Result<usize, RejectReason> {
     match input {
         [b'\r', b'\n', ..] => Ok(2),
         [] | [b'\r'] => Ok(0),
-        _ => Err(Refusal::BadChunk),
+        _ => Err(RejectReason::BadChunk),
     }
 }
 
@@ -70,49 +70,49 @@ mod tests {
     use super::*;
 
     /// Size and length of the line of a client.
-    fn client(input: &str) -> Result<Option<(u64, usize)>, Refusal> {
-        chunk_size(input.as_bytes(), false).map(|line| line.map(|line| (line.size, line.length)))
+    fn parse_request_line(input: &str) -> Result<Option<(u64, usize)>, RejectReason> {
+        parse_chunk_size(input.as_bytes(), false).map(|line| line.map(|line| (line.size, line.length)))
     }
 
     #[test]
-    fn only_hex_digits_and_crlf_are_a_size_line() {
+    fn rejects_malformed_size_lines() {
         for bad in ["\r\n", "g\r\n", "5 \r\n", " 5\r\n", "5;a=b\r\n", "+5\r\n", "-5\r\n", "0x5\r\n", "5\r5"] {
-            assert_eq!(client(bad), Err(Refusal::BadChunk), "{bad:?}");
+            assert_eq!(parse_request_line(bad), Err(RejectReason::BadChunk), "{bad:?}");
         }
-        assert_eq!(client("5\n"), Err(Refusal::BareLf));
-        assert_eq!(client("\n"), Err(Refusal::BareLf));
-        assert_eq!(client("5\0"), Err(Refusal::ControlByte));
+        assert_eq!(parse_request_line("5\n"), Err(RejectReason::BareLf));
+        assert_eq!(parse_request_line("\n"), Err(RejectReason::BareLf));
+        assert_eq!(parse_request_line("5\0"), Err(RejectReason::ControlByte));
         for long in ["ffffffffffffffff\r\n", "8000000000000000\r\n", "00000000000000005\r\n"] {
-            assert_eq!(client(long), Err(Refusal::BadChunk), "{long:?}");
+            assert_eq!(parse_request_line(long), Err(RejectReason::BadChunk), "{long:?}");
         }
     }
 
     #[test]
-    fn sizes_are_read_when_the_line_is_whole() {
-        assert_eq!(client("1aF\r\nx"), Ok(Some((0x1af, 5))));
-        assert_eq!(client("0000000000000005\r\n"), Ok(Some((5, 18))));
+    fn waits_for_complete_size_line() {
+        assert_eq!(parse_request_line("1aF\r\nx"), Ok(Some((0x1af, 5))));
+        assert_eq!(parse_request_line("0000000000000005\r\n"), Ok(Some((5, 18))));
         for part in ["", "1", "1a", "1a\r"] {
-            assert_eq!(client(part), Ok(None));
+            assert_eq!(parse_request_line(part), Ok(None));
         }
     }
 
     #[test]
-    fn an_app_may_pad_its_sizes_and_extend_their_lines() {
+    fn allows_extensions_in_responses() {
         for line in ["5 \r\n", "5\t \r\n", "5;a=b\r\n", "5 ; a\r\n", "5;\r\n", "00000000000000000005\r\n"] {
-            let whole = Size { size: 5, length: line.len(), is_plain: false };
-            assert_eq!(chunk_size(line.as_bytes(), true), Ok(Some(whole)), "{line:?}");
+            let expected = ChunkSizeLine { size: 5, length: line.len(), is_plain: false };
+            assert_eq!(parse_chunk_size(line.as_bytes(), true), Ok(Some(expected)), "{line:?}");
             for end in 0..line.len() {
-                assert_eq!(chunk_size(&line.as_bytes()[..end], true), Ok(None), "{line:?} to {end}");
+                assert_eq!(parse_chunk_size(&line.as_bytes()[..end], true), Ok(None), "{line:?} to {end}");
             }
         }
-        let plain = Size { size: 5, length: 3, is_plain: true };
-        assert_eq!(chunk_size(b"5\r\nhello", true), Ok(Some(plain)));
+        let plain = ChunkSizeLine { size: 5, length: 3, is_plain: true };
+        assert_eq!(parse_chunk_size(b"5\r\nhello", true), Ok(Some(plain)));
         let long = format!("5;{}", "x".repeat(2000));
         for bad in ["", " 5", ";a", "5 a", "5,a", "5\rx", "ffffffffffffffff", &long] {
             let line = format!("{bad}\r\n");
-            assert_eq!(chunk_size(line.as_bytes(), true), Err(Refusal::BadChunk), "{bad:?}");
+            assert_eq!(parse_chunk_size(line.as_bytes(), true), Err(RejectReason::BadChunk), "{bad:?}");
         }
-        assert_eq!(chunk_size(b"5;a\n", true), Err(Refusal::BareLf));
-        assert_eq!(chunk_size(b"5;\x01\r\n", true), Err(Refusal::ControlByte));
+        assert_eq!(parse_chunk_size(b"5;a\n", true), Err(RejectReason::BareLf));
+        assert_eq!(parse_chunk_size(b"5;\x01\r\n", true), Err(RejectReason::ControlByte));
     }
 }

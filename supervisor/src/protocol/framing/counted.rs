@@ -9,40 +9,40 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use nova_daemon::socket_names::SocketNames;
+use nova_daemon::socket_names::AuthorityRewriter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
-use super::closing::Closing;
-use super::frames::{Flood, Frames, Peer, StreamRefusal};
+use super::closing::LingeringClose;
+use super::frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
 
 /// A stream of HTTP/2 whose frames are counted. After a flood nothing is read from it any more: a caller gets a GOAWAY
 /// and is disconnected, a connection to an app fails.
 pub struct CountedIo<S> {
     inner: S,
-    peer: Peer,
-    frames: Rc<RefCell<Frames>>,
-    flooded: Flooded,
-    refused: Rc<Notify>,
-    closing: Option<Closing>,
-    socket_names: Option<Box<SocketNames>>,
+    peer: PeerRole,
+    frames: Rc<RefCell<FrameTracker>>,
+    flood_signal: FloodSignal,
+    rejection_notify: Rc<Notify>,
+    closing: Option<LingeringClose>,
+    socket_names: Option<Box<AuthorityRewriter>>,
     #[allow(dead_code, reason = "held for its Drop, which comes after the stream's")]
-    kept: Option<Box<dyn Any>>,
+    guard: Option<Box<dyn Any>>,
 }
 
 /// Tells of a flood.
 #[derive(Clone, Default)]
-pub struct Flooded(Rc<(Cell<Option<Flood>>, Notify)>);
+pub struct FloodSignal(Rc<(Cell<Option<FloodKind>>, Notify)>);
 
-impl Flooded {
+impl FloodSignal {
     /// The budget that ran out, if one did.
     #[must_use]
-    pub fn get(&self) -> Option<Flood> {
+    pub fn get(&self) -> Option<FloodKind> {
         self.0.0.get()
     }
 
     /// Resolves when a budget runs out. Cancel-safe.
-    pub async fn next(&self) -> Flood {
+    pub async fn wait(&self) -> FloodKind {
         loop {
             if let Some(flood) = self.get() {
                 return flood;
@@ -51,56 +51,56 @@ impl Flooded {
         }
     }
 
-    fn set(&self, flood: Flood) {
+    fn set(&self, flood: FloodKind) {
         self.0.0.set(Some(flood));
         self.0.1.notify_one();
     }
 }
 
 /// Tells of streams of a caller that the library refused before they were requests.
-pub struct RefusedStreams {
-    frames: Rc<RefCell<Frames>>,
-    refused: Rc<Notify>,
+pub struct RejectedStreams {
+    frames: Rc<RefCell<FrameTracker>>,
+    rejection_notify: Rc<Notify>,
 }
 
-impl RefusedStreams {
+impl RejectedStreams {
     /// Notes that the stream has become a request.
-    pub fn seen(&self, stream: u32) {
-        self.frames.borrow_mut().seen(stream);
+    pub fn mark_delivered(&self, stream: u32) {
+        self.frames.borrow_mut().mark_delivered(stream);
     }
 
     /// The next refusal that was sent already.
     #[must_use]
-    pub fn get(&self) -> Option<StreamRefusal> {
-        self.frames.borrow_mut().refused()
+    pub fn try_next(&self) -> Option<StreamRejection> {
+        self.frames.borrow_mut().pop_rejection()
     }
 
     /// A stream that never became a request and was not refused either. To be asked when the connection is over.
     #[must_use]
-    pub fn dropped(&self) -> Option<u32> {
-        self.frames.borrow_mut().dropped()
+    pub fn next_dropped(&self) -> Option<u32> {
+        self.frames.borrow_mut().pop_dropped()
     }
 
     /// Resolves with the next refusal. Cancel-safe.
-    pub async fn next(&self) -> StreamRefusal {
+    pub async fn next(&self) -> StreamRejection {
         loop {
-            if let Some(turned) = self.get() {
-                return turned;
+            if let Some(rejection) = self.try_next() {
+                return rejection;
             }
-            self.refused.notified().await;
+            self.rejection_notify.notified().await;
         }
     }
 }
 
 /// Knows of the streams that were opened towards an app.
 #[derive(Clone)]
-pub struct OpenedStreams(Rc<RefCell<Frames>>);
+pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 
 impl OpenedStreams {
     /// The last stream whose head was sent; 0: none. While it is the same, no other request has left.
     #[must_use]
-    pub fn last(&self) -> u32 {
-        self.0.borrow().highest()
+    pub fn last_id(&self) -> u32 {
+        self.0.borrow().highest_stream_id()
     }
 
     /// Whether the app has sent the end of this stream.
@@ -117,28 +117,28 @@ impl OpenedStreams {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     /// Around a stream to `peer`.
-    pub fn new(inner: S, peer: Peer) -> Self {
-        let frames = Rc::new(RefCell::new(Frames::new(peer, Instant::now())));
-        let (flooded, refused) = (Flooded::default(), Rc::default());
-        Self { inner, peer, frames, flooded, refused, closing: None, socket_names: None, kept: None }
+    pub fn new(inner: S, peer: PeerRole) -> Self {
+        let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
+        let (flood_signal, rejection_notify) = (FloodSignal::default(), Rc::default());
+        Self { inner, peer, frames, flood_signal, rejection_notify, closing: None, socket_names: None, guard: None }
     }
 
     /// The same for a caller on a Unix socket, which may name that socket where others name a host.
     #[must_use]
-    pub fn renaming_sockets(self) -> Self {
+    pub fn with_socket_name_rewriting(self) -> Self {
         Self { socket_names: Some(Box::default()), ..self }
     }
 
     /// The same, and drops `kept` only when it is dropped itself: the library holds it in a task of its own.
     #[must_use]
-    pub fn keeping(self, kept: impl Any) -> Self {
-        Self { kept: Some(Box::new(kept)), ..self }
+    pub fn with_guard(self, guard: impl Any) -> Self {
+        Self { guard: Some(Box::new(guard)), ..self }
     }
 
     /// Tells of streams that never became requests.
     #[must_use]
-    pub fn refused_streams(&self) -> RefusedStreams {
-        RefusedStreams { frames: Rc::clone(&self.frames), refused: Rc::clone(&self.refused) }
+    pub fn rejected_streams(&self) -> RejectedStreams {
+        RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
     }
 
     /// Tells which streams were opened.
@@ -147,35 +147,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         OpenedStreams(Rc::clone(&self.frames))
     }
 
-    fn sent(&self, bytes: &[u8]) {
-        if self.frames.borrow_mut().sent(bytes) {
-            self.refused.notify_one();
+    fn on_sent(&self, bytes: &[u8]) {
+        if self.frames.borrow_mut().on_sent(bytes) {
+            self.rejection_notify.notify_one();
         }
     }
 
     /// Tells of a flood.
     #[must_use]
-    pub fn flooded(&self) -> Flooded {
-        self.flooded.clone()
+    pub fn flood_signal(&self) -> FloodSignal {
+        self.flood_signal.clone()
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if let Some(flood) = this.flooded.get() {
+        if let Some(flood) = this.flood_signal.get() {
             return match this.peer {
-                Peer::Client => Poll::Pending,
-                Peer::Server => Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.as_str()))),
+                PeerRole::Client => Poll::Pending,
+                PeerRole::Server => Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.as_str()))),
             };
         }
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
         if let Some(names) = &mut this.socket_names {
-            names.rename(&mut buf.filled_mut()[before..]);
+            names.rewrite(&mut buf.filled_mut()[before..]);
         }
-        if let Err(flood) = this.frames.borrow_mut().received(&buf.filled()[before..], Instant::now()) {
-            this.flooded.set(flood);
+        if let Err(flood) = this.frames.borrow_mut().on_received(&buf.filled()[before..], Instant::now()) {
+            this.flood_signal.set(flood);
         }
         Poll::Ready(Ok(()))
     }
@@ -185,7 +185,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.inner).poll_write(cx, buf))?;
-        this.sent(&buf[..written]);
+        this.on_sent(&buf[..written]);
         Poll::Ready(Ok(written))
     }
 
@@ -196,11 +196,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.inner).poll_write_vectored(cx, bufs))?;
-        let mut left = written;
+        let mut remaining = written;
         for buf in bufs {
-            let part = &buf[..left.min(buf.len())];
-            this.sent(part);
-            left -= part.len();
+            let part = &buf[..remaining.min(buf.len())];
+            this.on_sent(part);
+            remaining -= part.len();
         }
         Poll::Ready(Ok(written))
     }
@@ -217,8 +217,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let closing = this.closing.get_or_insert_with(|| match this.peer {
-            Peer::Client => Closing::with_answer(Bytes::new()),
-            Peer::Server => Closing::of_this_side(),
+            PeerRole::Client => LingeringClose::with_response(Bytes::new()),
+            PeerRole::Server => LingeringClose::shutdown_only(),
         });
         closing.poll(&mut this.inner, cx)
     }

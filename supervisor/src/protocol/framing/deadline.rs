@@ -9,38 +9,38 @@ use tokio::time::{Instant, Sleep};
 
 /// Runs from [`Deadline::start`] to [`Deadline::stop`].
 #[derive(Debug, Default)]
-pub(crate) struct Deadline {
+pub(crate) struct LazyTimer {
     sleep: Option<Pin<Box<Sleep>>>,
-    runs: bool,
+    running: bool,
 }
 
-impl Deadline {
+impl LazyTimer {
     /// Starts the timer unless it runs.
-    pub(crate) fn start(&mut self, after: Duration) {
-        if std::mem::replace(&mut self.runs, true) {
+    pub(crate) fn start(&mut self, duration: Duration) {
+        if std::mem::replace(&mut self.running, true) {
             return;
         }
         match &mut self.sleep {
-            Some(sleep) => sleep.as_mut().reset(Instant::now() + after),
-            None => self.sleep = Some(Box::pin(tokio::time::sleep(after))),
+            Some(sleep) => sleep.as_mut().reset(Instant::now() + duration),
+            None => self.sleep = Some(Box::pin(tokio::time::sleep(duration))),
         }
     }
 
     pub(crate) fn stop(&mut self) {
-        self.runs = false;
+        self.running = false;
     }
 
     /// Ready when the time is up, pending for ever while the timer does not run.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.sleep {
-            Some(sleep) if self.runs => sleep.as_mut().poll(cx),
+            Some(sleep) if self.running => sleep.as_mut().poll(cx),
             _ => Poll::Pending,
         }
     }
 
     /// Ready when the timer does not run, or its time is up; it is stopped then.
-    pub(crate) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.runs {
+    pub(crate) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.running {
             ready!(self.poll(cx));
             self.stop();
         }

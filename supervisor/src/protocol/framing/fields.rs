@@ -4,26 +4,26 @@
 use http::uri::Scheme;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request, response};
 
-use super::head::{METHOD_MAX, decimal};
+use super::head::{MAX_METHOD_LEN, parse_decimal};
 use super::line::{Field, check_text};
 use super::target::check_target;
-use super::{Limits, Refusal};
+use super::{MessageLimits, RejectReason};
 
 /// Checks the head of a request.
 ///
 /// # Errors
 /// The rule that the head breaks.
-pub fn check_request(head: &request::Parts, limits: &Limits) -> Result<(), Refusal> {
-    if head.method.as_str().len() > METHOD_MAX {
-        return Err(Refusal::BadRequestLine);
+pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<(), RejectReason> {
+    if head.method.as_str().len() > MAX_METHOD_LEN {
+        return Err(RejectReason::BadRequestLine);
     }
     // A cookie may come in pieces (RFC 9113, section 8.2.3), and goes on as one field.
-    let pieces = head.headers.get_all(header::COOKIE).iter().count();
-    if head.headers.len() - pieces.saturating_sub(1) > limits.fields {
-        return Err(Refusal::TooManyHeaders);
+    let cookie_count = head.headers.get_all(header::COOKIE).iter().count();
+    if head.headers.len() - cookie_count.saturating_sub(1) > limits.fields {
+        return Err(RejectReason::TooManyHeaders);
     }
     if head.uri.scheme().is_some_and(|scheme| *scheme != Scheme::HTTP && *scheme != Scheme::HTTPS) {
-        return Err(Refusal::BadTarget);
+        return Err(RejectReason::BadTarget);
     }
     if let Some(target) = head.uri.path_and_query().filter(|_| head.method != Method::CONNECT) {
         check_target(head.method.as_str().as_bytes(), target.as_str().as_bytes(), false)?;
@@ -31,11 +31,11 @@ pub fn check_request(head: &request::Parts, limits: &Limits) -> Result<(), Refus
     for (name, value) in &head.headers {
         check_field(name, value, true)?;
     }
-    only_once(&head.headers, header::HOST, Refusal::DuplicateHost)?;
-    announced(&head.headers)?;
-    only_once(&head.headers, header::EXPECT, Refusal::BadExpect)?;
+    check_at_most_once(&head.headers, header::HOST, RejectReason::DuplicateHost)?;
+    content_length(&head.headers)?;
+    check_at_most_once(&head.headers, header::EXPECT, RejectReason::BadExpect)?;
     if head.headers.get(header::EXPECT).is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
-        return Err(Refusal::BadExpect);
+        return Err(RejectReason::BadExpect);
     }
     Ok(())
 }
@@ -44,97 +44,97 @@ pub fn check_request(head: &request::Parts, limits: &Limits) -> Result<(), Refus
 ///
 /// # Errors
 /// The rule that the head breaks.
-pub fn check_answer(head: &response::Parts, limits: &Limits) -> Result<(), Refusal> {
-    if length(&head.headers) > limits.head_bytes {
-        return Err(Refusal::HeadTooLarge);
+pub fn check_response(head: &response::Parts, limits: &MessageLimits) -> Result<(), RejectReason> {
+    if serialized_len(&head.headers) > limits.head_bytes {
+        return Err(RejectReason::HeadTooLarge);
     }
     if head.headers.len() > limits.fields {
-        return Err(Refusal::TooManyHeaders);
+        return Err(RejectReason::TooManyHeaders);
     }
     for (name, value) in &head.headers {
         check_field(name, value, false)?;
     }
-    announced(&head.headers).map(drop)
+    content_length(&head.headers).map(drop)
 }
 
 /// Checks trailers, of a request or of an answer.
 ///
 /// # Errors
 /// The rule that they break.
-pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &Limits) -> Result<(), Refusal> {
-    if trailers.len() > limits.trailer_fields || length(trailers) > limits.trailer_bytes {
-        return Err(Refusal::BadTrailer);
+pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLimits) -> Result<(), RejectReason> {
+    if trailers.len() > limits.trailer_fields || serialized_len(trailers) > limits.trailer_bytes {
+        return Err(RejectReason::BadTrailer);
     }
     for (name, value) in trailers {
         check_field(name, value, is_request)?;
         let field = Field { name: name.as_str().as_bytes(), value: value.as_bytes() };
-        if !field.may_trail() {
-            return Err(Refusal::BadTrailer);
+        if !field.is_allowed_trailer() {
+            return Err(RejectReason::BadTrailer);
         }
     }
     Ok(())
 }
 
 /// How long the fields are as lines: name, colon, space, value, CRLF.
-fn length(fields: &HeaderMap) -> usize {
+fn serialized_len(fields: &HeaderMap) -> usize {
     fields.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 
-pub(super) fn check_field(name: &HeaderName, value: &HeaderValue, is_request: bool) -> Result<(), Refusal> {
+pub(super) fn check_field(name: &HeaderName, value: &HeaderValue, is_request: bool) -> Result<(), RejectReason> {
     // Apps that read `_` as `-` would frame the message by these.
     if matches!(name.as_str(), "content_length" | "transfer_encoding") {
-        return Err(Refusal::BadHeaderName);
+        return Err(RejectReason::BadHeaderName);
     }
     check_text(value.as_bytes(), false)?;
     let field = Field { name: name.as_str().as_bytes(), value: value.as_bytes() };
-    if is_request && !field.value.is_ascii() && field.is_read_here() { Err(Refusal::NonAscii) } else { Ok(()) }
+    if is_request && !field.value.is_ascii() && field.is_interpreted() { Err(RejectReason::NonAscii) } else { Ok(()) }
 }
 
 /// The length that a head announces.
-fn announced(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
-    only_once(headers, header::CONTENT_LENGTH, Refusal::DuplicateContentLength)?;
-    let length = headers.get(header::CONTENT_LENGTH).map(|value| decimal(value.as_bytes()));
-    length.map(|length| length.ok_or(Refusal::BadContentLength)).transpose()
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, RejectReason> {
+    check_at_most_once(headers, header::CONTENT_LENGTH, RejectReason::DuplicateContentLength)?;
+    let length = headers.get(header::CONTENT_LENGTH).map(|value| parse_decimal(value.as_bytes()));
+    length.map(|length| length.ok_or(RejectReason::BadContentLength)).transpose()
 }
 
-fn only_once(headers: &HeaderMap, name: HeaderName, refusal: Refusal) -> Result<(), Refusal> {
-    if headers.get_all(name).iter().nth(1).is_some() { Err(refusal) } else { Ok(()) }
+fn check_at_most_once(headers: &HeaderMap, name: HeaderName, reason: RejectReason) -> Result<(), RejectReason> {
+    if headers.get_all(name).iter().nth(1).is_some() { Err(reason) } else { Ok(()) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(method: &str, target: &str, fields: &[(&str, &str)]) -> Result<(), Refusal> {
+    fn check(method: &str, target: &str, fields: &[(&str, &str)]) -> Result<(), RejectReason> {
         let mut request = http::Request::builder().method(method).uri(target);
         for (name, value) in fields {
             request = request.header(*name, HeaderValue::from_bytes(value.as_bytes()).expect("a value"));
         }
-        check_request(&request.body(()).expect("a request").into_parts().0, &Limits::default())
+        check_request(&request.body(()).expect("a request").into_parts().0, &MessageLimits::default())
     }
 
     #[test]
-    fn heads_that_http1_could_not_carry_are_refused() {
-        let refused = |fields: &[(&str, &str)]| check("POST", "/a", fields).expect_err("refused");
-        assert_eq!(refused(&[("host", "a"), ("host", "a")]), Refusal::DuplicateHost);
-        assert_eq!(refused(&[("content-length", "1"), ("content-length", "1")]), Refusal::DuplicateContentLength);
+    fn rejects_heads_invalid_in_http1() {
+        let rejection = |fields: &[(&str, &str)]| check("POST", "/a", fields).expect_err("refused");
+        assert_eq!(rejection(&[("host", "a"), ("host", "a")]), RejectReason::DuplicateHost);
+        assert_eq!(rejection(&[("content-length", "1"), ("content-length", "1")]), RejectReason::DuplicateContentLength);
         for length in ["+1", "0x1", "01", "1, 1", "", "1 ", "9999999999999999999"] {
-            assert_eq!(refused(&[("content-length", length)]), Refusal::BadContentLength, "{length:?}");
+            assert_eq!(rejection(&[("content-length", length)]), RejectReason::BadContentLength, "{length:?}");
         }
-        assert_eq!(refused(&[("content_length", "1")]), Refusal::BadHeaderName);
-        assert_eq!(refused(&[("transfer_encoding", "chunked")]), Refusal::BadHeaderName);
-        assert_eq!(refused(&[("expect", "200-ok")]), Refusal::BadExpect);
-        assert_eq!(refused(&[("expect", "100-continue"), ("expect", "100-continue")]), Refusal::BadExpect);
-        assert_eq!(refused(&[("te", "caf\u{e9}")]), Refusal::NonAscii);
+        assert_eq!(rejection(&[("content_length", "1")]), RejectReason::BadHeaderName);
+        assert_eq!(rejection(&[("transfer_encoding", "chunked")]), RejectReason::BadHeaderName);
+        assert_eq!(rejection(&[("expect", "200-ok")]), RejectReason::BadExpect);
+        assert_eq!(rejection(&[("expect", "100-continue"), ("expect", "100-continue")]), RejectReason::BadExpect);
+        assert_eq!(rejection(&[("te", "caf\u{e9}")]), RejectReason::NonAscii);
         let many: Vec<_> = (0..101).map(|_| ("x", "y")).collect();
-        assert_eq!(refused(&many), Refusal::TooManyHeaders);
-        assert_eq!(check("POST", "*", &[]), Err(Refusal::BadTarget));
-        assert_eq!(check("GET", "ftp://a/b", &[]), Err(Refusal::BadTarget));
-        assert_eq!(check(&"M".repeat(33), "/a", &[]), Err(Refusal::BadRequestLine));
+        assert_eq!(rejection(&many), RejectReason::TooManyHeaders);
+        assert_eq!(check("POST", "*", &[]), Err(RejectReason::BadTarget));
+        assert_eq!(check("GET", "ftp://a/b", &[]), Err(RejectReason::BadTarget));
+        assert_eq!(check(&"M".repeat(33), "/a", &[]), Err(RejectReason::BadRequestLine));
     }
 
     #[test]
-    fn ordinary_heads_pass() {
+    fn accepts_ordinary_heads() {
         assert_eq!(check("POST", "/a?b=c", &[("content-length", "0"), ("expect", "100-continue")]), Ok(()));
         assert_eq!(check("GET", "/a", &[("te", "trailers"), ("x_y", "z\tz"), ("x", "caf\u{e9}")]), Ok(()));
         assert_eq!(check("GET", "/a", &[("content-length", "4")]), Ok(()));
@@ -145,16 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn trailers_that_frame_or_route_are_refused_and_so_are_giant_ones() {
+    fn rejects_forbidden_or_oversized_trailers() {
         let trailers = |name: &str, value: &str| {
             let name = HeaderName::from_bytes(name.as_bytes()).expect("a name");
             let map = HeaderMap::from_iter([(name, HeaderValue::from_str(value).expect("a value"))]);
-            check_trailers(&map, true, &Limits::default())
+            check_trailers(&map, true, &MessageLimits::default())
         };
         for name in ["host", "content-length", "content_length", "authorization", "x-forwarded-client-cert", "te"] {
             assert!(trailers(name, "x").is_err(), "{name}");
         }
-        assert_eq!(trailers("x", &"y".repeat(8 * 1024)), Err(Refusal::BadTrailer));
+        assert_eq!(trailers("x", &"y".repeat(8 * 1024)), Err(RejectReason::BadTrailer));
         assert_eq!(trailers("grpc-status", "0"), Ok(()));
     }
 }

@@ -1,15 +1,15 @@
 //! One direction of a connection: which of its bytes may go on.
 
-use super::chunk::{Size, chunk_end, chunk_size};
-use super::foreign::check_begin;
-use super::head::{Body, Head};
+use super::chunk::{ChunkSizeLine, parse_chunk_end, parse_chunk_size};
+use super::foreign::check_prefix;
+use super::head::{BodyFraming, HeadParser};
 use super::line::{Field, next_line};
-use super::{Asked, Event, Limits, Progress, Refusal, Step};
+use super::{RequestKind, GateEvent, MessageLimits, FeedProgress, RejectReason, GateStep};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     Requests,
-    Answers,
+    Responses,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,12 +20,12 @@ enum State {
     ChunkData(u64),
     ChunkEnd,
     Trailers,
-    ToClose,
+    UntilClose,
     Ended,
     Held,
     Raw,
     Closed,
-    Refused { refusal: Refusal, in_body: bool },
+    Rejected { reason: RejectReason, in_body: bool },
 }
 
 /// A replacement for the end of what was released: the reader must not get that as it came.
@@ -41,86 +41,86 @@ pub(super) struct Replacement {
 #[derive(Debug, Clone)]
 pub struct Gate {
     side: Side,
-    limits: Limits,
+    limits: MessageLimits,
     state: State,
-    head: Head,
+    head: HeadParser,
     /// How far the unreleased input is read: lines before `line_at` are parsed, bytes before `seen` hold no line end.
-    line_at: usize,
-    seen: usize,
+    line_start: usize,
+    scanned: usize,
     trailer_lines: usize,
-    asked: Option<Asked>,
-    interim: u8,
+    request_kind: Option<RequestKind>,
+    interim_count: u8,
     /// What the last step replaced.
-    respelled: Option<Replacement>,
-    has_overlooked: bool,
+    replacement: Option<Replacement>,
+    has_ambiguous_body: bool,
 }
 
 impl Gate {
     /// A gate for the bytes of a client.
     #[must_use]
-    pub fn requests(limits: Limits) -> Self {
+    pub fn requests(limits: MessageLimits) -> Self {
         Self::new(Side::Requests, limits)
     }
 
     /// A gate for the bytes of a server. It accepts an answer only after [`Gate::expect`] or
     /// [`Gate::expect_response_to`].
     #[must_use]
-    pub fn responses(limits: Limits) -> Self {
-        Self::new(Side::Answers, limits)
+    pub fn responses(limits: MessageLimits) -> Self {
+        Self::new(Side::Responses, limits)
     }
 
-    fn new(side: Side, limits: Limits) -> Self {
-        let head = if side == Side::Requests { Head::request() } else { Head::answer(Asked::Plain) };
+    fn new(side: Side, limits: MessageLimits) -> Self {
+        let head = if side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
         Self {
             side,
             limits,
             state: State::Head,
             head,
-            line_at: 0,
-            seen: 0,
+            line_start: 0,
+            scanned: 0,
             trailer_lines: 0,
-            asked: None,
-            interim: 0,
-            respelled: None,
-            has_overlooked: false,
+            request_kind: None,
+            interim_count: 0,
+            replacement: None,
+            has_ambiguous_body: false,
         }
     }
 
     /// Says which request the next answer belongs to.
-    pub fn expect(&mut self, asked: Asked) {
-        self.asked = Some(asked);
-        self.interim = 0;
-        self.head = Head::answer(asked);
+    pub fn expect(&mut self, request_kind: RequestKind) {
+        self.request_kind = Some(request_kind);
+        self.interim_count = 0;
+        self.head = HeadParser::response(request_kind);
     }
 
     /// As [`Gate::expect`], for a request without an upgrade.
     pub fn expect_response_to(&mut self, method: &http::Method) {
-        self.expect(Asked::by_method(method));
+        self.expect(RequestKind::from_method(method));
     }
 
     /// Whether an answer was announced and is not complete.
     #[must_use]
-    pub fn expects_answer(&self) -> bool {
-        self.asked.is_some()
+    pub fn expects_response(&self) -> bool {
+        self.request_kind.is_some()
     }
 
     /// Reads as far as `input` goes. `input` starts with the first byte that was not released yet.
-    pub fn feed(&mut self, input: &[u8]) -> Progress {
-        let mut progress = Progress { release: 0, heads: 0, ends: 0, refusal: None };
+    pub fn feed(&mut self, input: &[u8]) -> FeedProgress {
+        let mut progress = FeedProgress { release: 0, heads: 0, messages: 0, rejection: None };
         loop {
             match self.step(&input[progress.release..]) {
                 Ok(step) => {
                     progress.release += step.release;
                     match step.event {
-                        Event::Request(_) | Event::Answer { .. } => progress.heads += 1,
-                        Event::End => progress.ends += 1,
+                        GateEvent::Request(_) | GateEvent::Response { .. } => progress.heads += 1,
+                        GateEvent::End => progress.messages += 1,
                         // Something was released before a refusal: the next step says which.
-                        Event::More if step.release > 0 && progress.release < input.len() => {}
-                        Event::More | Event::Raw => return progress,
+                        GateEvent::NeedMore if step.release > 0 && progress.release < input.len() => {}
+                        GateEvent::NeedMore | GateEvent::Raw => return progress,
                     }
                 }
-                Err(refusal) => {
-                    progress.refusal = Some(refusal);
+                Err(reason) => {
+                    progress.rejection = Some(reason);
                     return progress;
                 }
             }
@@ -131,87 +131,87 @@ impl Gate {
     ///
     /// # Errors
     /// With what is wrong with the first unreleased bytes; the same again on every later call.
-    pub fn step(&mut self, input: &[u8]) -> Result<Step, Refusal> {
-        self.respelled = None;
+    pub fn step(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+        self.replacement = None;
         let step = self.advance(input);
-        if let Err(refusal) = step {
-            self.refuse(refusal);
+        if let Err(reason) = step {
+            self.reject(reason);
         }
         step
     }
 
-    fn advance(&mut self, input: &[u8]) -> Result<Step, Refusal> {
-        let mut at = 0;
+    fn advance(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+        let mut offset = 0;
         loop {
-            let rest = &input[at..];
+            let rest = &input[offset..];
             match self.state {
-                State::Head if rest.is_empty() => return Ok(more(at)),
-                State::Head => return self.head_step(rest).map(|step| later(at, step)),
-                State::Length(left) | State::ChunkData(left) => {
-                    at += self.skip_body(left, rest.len());
+                State::Head if rest.is_empty() => return Ok(need_more(offset)),
+                State::Head => return self.scan_head(rest).map(|step| offset_step(offset, step)),
+                State::Length(remaining) | State::ChunkData(remaining) => {
+                    offset += self.skip_body(remaining, rest.len());
                     if matches!(self.state, State::Length(_) | State::ChunkData(_)) {
-                        return Ok(more(at));
+                        return Ok(need_more(offset));
                     }
                 }
-                State::ChunkSize => match self.chunk_line(rest) {
-                    Ok(0) => return Ok(more(at)),
-                    Ok(used) if self.is_respelled() => return Ok(more(at + used)),
-                    Ok(used) => at += used,
-                    Err(refusal) => return self.refuse_after(at, refusal),
+                State::ChunkSize => match self.scan_chunk_size(rest) {
+                    Ok(0) => return Ok(need_more(offset)),
+                    Ok(consumed) if self.has_replacement() => return Ok(need_more(offset + consumed)),
+                    Ok(consumed) => offset += consumed,
+                    Err(reason) => return self.reject_after(offset, reason),
                 },
-                State::ChunkEnd => match chunk_end(rest) {
-                    Ok(0) => return Ok(more(at)),
-                    Ok(used) => {
-                        at += used;
+                State::ChunkEnd => match parse_chunk_end(rest) {
+                    Ok(0) => return Ok(need_more(offset)),
+                    Ok(consumed) => {
+                        offset += consumed;
                         self.state = State::ChunkSize;
                     }
-                    Err(refusal) => return self.refuse_after(at, refusal),
+                    Err(reason) => return self.reject_after(offset, reason),
                 },
-                State::Trailers => match self.trailers(rest) {
-                    Ok(0) => return Ok(more(at)),
-                    Ok(used) => at += used,
-                    Err(refusal) => return self.refuse_after(at, refusal),
+                State::Trailers => match self.scan_trailers(rest) {
+                    Ok(0) => return Ok(need_more(offset)),
+                    Ok(consumed) => offset += consumed,
+                    Err(reason) => return self.reject_after(offset, reason),
                 },
-                State::Ended => return Ok(Step { release: at, event: self.end_message() }),
-                State::ToClose => return Ok(more(input.len())),
-                State::Raw => return Ok(Step { release: input.len(), event: Event::Raw }),
-                State::Held | State::Closed => return Ok(more(at)),
-                State::Refused { refusal, .. } => return Err(refusal),
+                State::Ended => return Ok(GateStep { release: offset, event: self.end_message() }),
+                State::UntilClose => return Ok(need_more(input.len())),
+                State::Raw => return Ok(GateStep { release: input.len(), event: GateEvent::Raw }),
+                State::Held | State::Closed => return Ok(need_more(offset)),
+                State::Rejected { reason, .. } => return Err(reason),
             }
         }
     }
 
     /// Where in `input` the trailers of a chunked message begin, if it has come so far. Nothing is released by that.
     #[must_use]
-    pub fn trailers_in(&self, input: &[u8]) -> Option<usize> {
-        let mut ahead = self.clone();
-        let mut at = 0;
-        while ahead.state != State::Trailers {
-            let rest = &input[at..];
-            let used = match ahead.state {
-                State::Head if !rest.is_empty() => ahead.head_step(rest).ok()?.release,
-                State::ChunkSize => ahead.chunk_line(rest).ok()?,
-                State::ChunkData(left) => ahead.skip_body(left, rest.len()),
+    pub fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
+        let mut lookahead = self.clone();
+        let mut offset = 0;
+        while lookahead.state != State::Trailers {
+            let rest = &input[offset..];
+            let consumed = match lookahead.state {
+                State::Head if !rest.is_empty() => lookahead.scan_head(rest).ok()?.release,
+                State::ChunkSize => lookahead.scan_chunk_size(rest).ok()?,
+                State::ChunkData(remaining) => lookahead.skip_body(remaining, rest.len()),
                 State::ChunkEnd => {
-                    ahead.state = State::ChunkSize;
-                    chunk_end(rest).ok()?
+                    lookahead.state = State::ChunkSize;
+                    parse_chunk_end(rest).ok()?
                 }
                 _ => return None,
             };
-            if used == 0 {
+            if consumed == 0 {
                 return None;
             }
-            at += used;
+            offset += consumed;
         }
-        Some(at)
+        Some(offset)
     }
 
     /// Body bytes that need no scan: whatever of them is next in the stream may go straight to the reader.
     #[must_use]
-    pub fn passthrough(&self) -> u64 {
+    pub fn passthrough_len(&self) -> u64 {
         match self.state {
-            State::Length(left) | State::ChunkData(left) => left,
-            State::ToClose | State::Raw => u64::MAX,
+            State::Length(remaining) | State::ChunkData(remaining) => remaining,
+            State::UntilClose | State::Raw => u64::MAX,
             _ => 0,
         }
     }
@@ -231,8 +231,8 @@ impl Gate {
 
     /// Whether a head has begun and is not complete: the time for it runs.
     #[must_use]
-    pub fn head_begun(&self, held: usize) -> bool {
-        self.state == State::Head && held > 0 && (self.head.begun() || held > self.line_at)
+    pub fn has_partial_head(&self, buffered: usize) -> bool {
+        self.state == State::Head && buffered > 0 && (self.head.has_start_line() || buffered > self.line_start)
     }
 
     /// Whether the rest of the input waits for the answer to a CONNECT or an upgrade.
@@ -255,46 +255,46 @@ impl Gate {
 
     /// Whether the current answer ends only with the connection.
     #[must_use]
-    pub fn is_to_close(&self) -> bool {
-        self.state == State::ToClose
+    pub fn is_close_delimited(&self) -> bool {
+        self.state == State::UntilClose
     }
 
     /// Whether the last step replaced the end of what it released.
-    pub(super) fn is_respelled(&self) -> bool {
-        self.respelled.is_some()
+    pub(super) fn has_replacement(&self) -> bool {
+        self.replacement.is_some()
     }
 
-    pub(super) fn take_respelled(&mut self) -> Option<Replacement> {
-        self.respelled.take()
+    pub(super) fn take_replacement(&mut self) -> Option<Replacement> {
+        self.replacement.take()
     }
 
     /// Whether the peer may disagree on the body of some message, and take it for the next message or send it as one.
-    pub(super) fn has_overlooked(&self) -> bool {
-        self.has_overlooked
+    pub(super) fn has_ambiguous_body(&self) -> bool {
+        self.has_ambiguous_body
     }
 
     /// Why the gate refused, if it did.
     #[must_use]
-    pub fn refusal(&self) -> Option<Refusal> {
-        if let State::Refused { refusal, .. } = self.state { Some(refusal) } else { None }
+    pub fn rejection(&self) -> Option<RejectReason> {
+        if let State::Rejected { reason, .. } = self.state { Some(reason) } else { None }
     }
 
     /// Whether what the gate refused was part of a body: its head is released already.
     #[must_use]
-    pub fn refused_in_body(&self) -> bool {
-        matches!(self.state, State::Refused { in_body: true, .. })
+    pub fn rejected_in_body(&self) -> bool {
+        matches!(self.state, State::Rejected { in_body: true, .. })
     }
 
     /// Refuses from outside, for a time that ran out. The first refusal stays.
-    pub fn refuse(&mut self, refusal: Refusal) {
-        if self.refusal().is_none() {
-            self.state = State::Refused { refusal, in_body: !self.between_messages() };
+    pub fn reject(&mut self, reason: RejectReason) {
+        if self.rejection().is_none() {
+            self.state = State::Rejected { reason, in_body: !self.between_messages() };
         }
     }
 
     /// After the answer to a CONNECT or an upgrade said yes: everything goes unscanned from here on.
     pub fn switch_to_raw(&mut self) {
-        if self.refusal().is_none() {
+        if self.rejection().is_none() {
             self.state = State::Raw;
         }
     }
@@ -303,129 +303,129 @@ impl Gate {
     pub fn resume(&mut self) {
         if self.state == State::Held {
             self.state = State::Head;
-        } else if self.side == Side::Requests && self.asked == Some(Asked::Upgrade) {
-            self.asked = Some(Asked::Plain);
+        } else if self.side == Side::Requests && self.request_kind == Some(RequestKind::Upgrade) {
+            self.request_kind = Some(RequestKind::Plain);
         }
     }
 
     /// After a refused CONNECT: what follows may be meant for the tunnel, so nothing of it is read as a request.
     pub fn close(&mut self) {
-        if self.refusal().is_none() {
+        if self.rejection().is_none() {
             self.state = State::Closed;
         }
     }
 
-    fn head_step(&mut self, input: &[u8]) -> Result<Step, Refusal> {
-        if self.side == Side::Answers && self.asked.is_none() {
-            return Err(Refusal::UnaskedAnswer);
+    fn scan_head(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
+        if self.side == Side::Responses && self.request_kind.is_none() {
+            return Err(RejectReason::UnsolicitedResponse);
         }
         loop {
-            if self.side == Side::Requests && !self.head.begun() {
-                check_begin(&input[self.line_at..])?;
+            if self.side == Side::Requests && !self.head.has_start_line() {
+                check_prefix(&input[self.line_start..])?;
             }
-            let Some(line) = next_line(input, self.line_at, &mut self.seen, self.limits.head_bytes)? else { break };
-            self.line_at = line.end;
+            let Some(line) = next_line(input, self.line_start, &mut self.scanned, self.limits.head_bytes)? else { break };
+            self.line_start = line.end;
             if self.head.line(line.text, &self.limits)? {
                 return self.finish_head(&input[..line.end]);
             }
         }
-        if input.len() > self.limits.head_bytes { Err(Refusal::HeadTooLarge) } else { Ok(more(0)) }
+        if input.len() > self.limits.head_bytes { Err(RejectReason::HeadTooLarge) } else { Ok(need_more(0)) }
     }
 
-    fn finish_head(&mut self, head: &[u8]) -> Result<Step, Refusal> {
+    fn finish_head(&mut self, head: &[u8]) -> Result<GateStep, RejectReason> {
         let release = head.len();
         let framing = self.head.framing()?;
-        self.respelled = self.head.rewritten(head).map(|text| Replacement { length: release, text });
-        self.has_overlooked |= framing.is_overlooked;
-        (self.line_at, self.seen) = (0, 0);
+        self.replacement = self.head.rewritten(head).map(|text| Replacement { length: release, text });
+        self.has_ambiguous_body |= framing.has_ambiguous_body;
+        (self.line_start, self.scanned) = (0, 0);
         if framing.interim {
-            self.interim += 1;
-            if self.interim > self.limits.interim_answers {
-                return Err(Refusal::TooManyInterim);
+            self.interim_count += 1;
+            if self.interim_count > self.limits.interim_responses {
+                return Err(RejectReason::TooManyInterim);
             }
-            self.head = Head::answer(framing.asked);
-            return Ok(Step { release, event: Event::Answer { interim: true } });
+            self.head = HeadParser::response(framing.request_kind);
+            return Ok(GateStep { release, event: GateEvent::Response { interim: true } });
         }
         self.state = match framing.body {
-            Body::None => State::Ended,
-            Body::Length(length) => State::Length(length),
-            Body::Chunked => State::ChunkSize,
-            Body::ToClose => State::ToClose,
-            Body::Raw => State::Raw,
+            BodyFraming::None => State::Ended,
+            BodyFraming::Length(length) => State::Length(length),
+            BodyFraming::Chunked => State::ChunkSize,
+            BodyFraming::UntilClose => State::UntilClose,
+            BodyFraming::Raw => State::Raw,
         };
-        if self.side == Side::Answers {
-            return Ok(Step { release, event: Event::Answer { interim: false } });
+        if self.side == Side::Responses {
+            return Ok(GateStep { release, event: GateEvent::Response { interim: false } });
         }
-        self.asked = Some(framing.asked);
-        Ok(Step { release, event: Event::Request(framing.asked) })
+        self.request_kind = Some(framing.request_kind);
+        Ok(GateStep { release, event: GateEvent::Request(framing.request_kind) })
     }
 
-    fn end_message(&mut self) -> Event {
-        let asked = self.asked.take();
-        self.state = match (self.side, asked) {
-            (Side::Requests, Some(Asked::Connect | Asked::Upgrade)) => State::Held,
+    fn end_message(&mut self) -> GateEvent {
+        let request_kind = self.request_kind.take();
+        self.state = match (self.side, request_kind) {
+            (Side::Requests, Some(RequestKind::Connect | RequestKind::Upgrade)) => State::Held,
             _ => State::Head,
         };
-        self.head = if self.side == Side::Requests { Head::request() } else { Head::answer(Asked::Plain) };
-        Event::End
+        self.head = if self.side == Side::Requests { HeadParser::request() } else { HeadParser::response(RequestKind::Plain) };
+        GateEvent::End
     }
 
-    fn skip_body(&mut self, left: u64, available: usize) -> usize {
-        let used = usize::try_from(left).unwrap_or(usize::MAX).min(available);
-        let left = left - used as u64;
+    fn skip_body(&mut self, remaining: u64, available: usize) -> usize {
+        let consumed = usize::try_from(remaining).unwrap_or(usize::MAX).min(available);
+        let remaining = remaining - consumed as u64;
         self.state = match self.state {
-            State::Length(_) if left == 0 => State::Ended,
-            State::Length(_) => State::Length(left),
-            _ if left == 0 => State::ChunkEnd,
-            _ => State::ChunkData(left),
+            State::Length(_) if remaining == 0 => State::Ended,
+            State::Length(_) => State::Length(remaining),
+            _ if remaining == 0 => State::ChunkEnd,
+            _ => State::ChunkData(remaining),
         };
-        used
+        consumed
     }
 
     /// Refuses in a body. What stood before the refused bytes was verified and goes on first, so that the same bytes come
     /// out however the input was cut; the next call gets the refusal.
-    fn refuse_after(&mut self, at: usize, refusal: Refusal) -> Result<Step, Refusal> {
-        self.refuse(refusal);
-        if at > 0 { Ok(more(at)) } else { Err(refusal) }
+    fn reject_after(&mut self, offset: usize, reason: RejectReason) -> Result<GateStep, RejectReason> {
+        self.reject(reason);
+        if offset > 0 { Ok(need_more(offset)) } else { Err(reason) }
     }
 
-    fn chunk_line(&mut self, input: &[u8]) -> Result<usize, Refusal> {
-        let Some(Size { size, length, is_plain }) = chunk_size(input, self.side == Side::Answers)? else {
+    fn scan_chunk_size(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
+        let Some(ChunkSizeLine { size, length, is_plain }) = parse_chunk_size(input, self.side == Side::Responses)? else {
             return Ok(0);
         };
         if !is_plain {
-            self.respelled = Some(Replacement { length, text: format!("{size:x}\r\n").into_bytes() });
+            self.replacement = Some(Replacement { length, text: format!("{size:x}\r\n").into_bytes() });
         }
-        (self.line_at, self.seen, self.trailer_lines) = (0, 0, 0);
+        (self.line_start, self.scanned, self.trailer_lines) = (0, 0, 0);
         self.state = if size == 0 { State::Trailers } else { State::ChunkData(size) };
         Ok(length)
     }
 
-    fn trailers(&mut self, input: &[u8]) -> Result<usize, Refusal> {
-        let too_large = |refusal| if refusal == Refusal::HeadTooLarge { Refusal::BadTrailer } else { refusal };
+    fn scan_trailers(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
+        let too_large = |reason| if reason == RejectReason::HeadTooLarge { RejectReason::BadTrailer } else { reason };
         while let Some(line) =
-            next_line(input, self.line_at, &mut self.seen, self.limits.trailer_bytes).map_err(too_large)?
+            next_line(input, self.line_start, &mut self.scanned, self.limits.trailer_bytes).map_err(too_large)?
         {
-            self.line_at = line.end;
+            self.line_start = line.end;
             if line.text.is_empty() {
-                (self.line_at, self.seen) = (0, 0);
+                (self.line_start, self.scanned) = (0, 0);
                 self.state = State::Ended;
                 return Ok(line.end);
             }
             let field = Field::parse(line.text, self.side == Side::Requests)?;
             self.trailer_lines += 1;
-            if self.trailer_lines > self.limits.trailer_fields || !field.may_trail() {
-                return Err(Refusal::BadTrailer);
+            if self.trailer_lines > self.limits.trailer_fields || !field.is_allowed_trailer() {
+                return Err(RejectReason::BadTrailer);
             }
         }
-        if input.len() > self.limits.trailer_bytes { Err(Refusal::BadTrailer) } else { Ok(0) }
+        if input.len() > self.limits.trailer_bytes { Err(RejectReason::BadTrailer) } else { Ok(0) }
     }
 }
 
-fn more(release: usize) -> Step {
-    Step { release, event: Event::More }
+fn need_more(release: usize) -> GateStep {
+    GateStep { release, event: GateEvent::NeedMore }
 }
 
-fn later(at: usize, step: Step) -> Step {
-    Step { release: at + step.release, ..step }
+fn offset_step(offset: usize, step: GateStep) -> GateStep {
+    GateStep { release: offset + step.release, ..step }
 }

@@ -1,11 +1,11 @@
 //! One head, line by line: what frames the message, and whether anything in it has two readings.
 
-use super::line::{Field, check_text, is_token, three_parts};
-use super::target::{Form, check_target, is_authority};
-use super::{Asked, Limits, Refusal, uri};
+use super::line::{Field, check_text, is_token, split_start_line};
+use super::target::{TargetForm, check_target, is_authority};
+use super::{RequestKind, MessageLimits, RejectReason, uri};
 
 /// Longest method. The longest registered one has 17 letters.
-pub(super) const METHOD_MAX: usize = 32;
+pub(super) const MAX_METHOD_LEN: usize = 32;
 
 /// Request headers that are forwarded in exactly this case, whatever the client wrote. Otherwise a client could hide
 /// the framing of its request, or the identity that we add, from a server that compares names case-sensitively.
@@ -23,11 +23,11 @@ const FIXED_CASE: [&str; 9] = [
 
 /// How the body of a message ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Body {
+pub(super) enum BodyFraming {
     None,
     Length(u64),
     Chunked,
-    ToClose,
+    UntilClose,
     /// Not a body: HTTP is over.
     Raw,
 }
@@ -35,239 +35,239 @@ pub(super) enum Body {
 /// What a whole head says.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Framing {
-    pub(super) asked: Asked,
+    pub(super) request_kind: RequestKind,
     pub(super) interim: bool,
-    pub(super) body: Body,
+    pub(super) body: BodyFraming,
     /// The peer may disagree on whether the message has a body, so no message may follow it on the connection.
-    pub(super) is_overlooked: bool,
+    pub(super) has_ambiguous_body: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Start {
+enum StartLine {
     /// The start line is still to come; `blank` after one empty line before it.
-    Wanted {
+    Pending {
         blank: bool,
     },
     Request {
-        form: Form,
-        bodies: Bodies,
+        form: TargetForm,
+        body_semantics: BodySemantics,
     },
-    Answer {
+    Response {
         status: u16,
     },
 }
 
 /// What a body means to a method (RFC 9110 section 9.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Bodies {
-    Usual,
+enum BodySemantics {
+    Allowed,
     /// Nothing that is defined, but some clients send one and their servers read it.
-    Overlooked,
+    Undefined,
     /// The method never has a body.
-    Never,
+    Forbidden,
 }
 
 /// The head being read.
 #[derive(Debug, Clone)]
-pub(super) struct Head {
+pub(super) struct HeadParser {
     /// The request whose answer this is; for a request, what it turns out to be.
-    asked: Asked,
+    request_kind: RequestKind,
     is_request: bool,
-    start: Start,
-    is_11: bool,
-    fields: usize,
+    start: StartLine,
+    is_http11: bool,
+    field_count: usize,
     has_host: bool,
     host_is_empty: bool,
-    length: Option<u64>,
+    content_length: Option<u64>,
     chunked: bool,
-    expects: bool,
+    has_expect: bool,
     upgrade: bool,
     /// The target has characters that no URI holds.
-    is_raw: bool,
+    needs_escaping: bool,
     /// A header of [`FIXED_CASE`] is written in another case.
     has_odd_case: bool,
 }
 
-impl Head {
+impl HeadParser {
     pub(super) fn request() -> Self {
-        Self::new(true, Asked::Plain)
+        Self::new(true, RequestKind::Plain)
     }
 
-    pub(super) fn answer(asked: Asked) -> Self {
-        Self::new(false, asked)
+    pub(super) fn response(request_kind: RequestKind) -> Self {
+        Self::new(false, request_kind)
     }
 
-    fn new(is_request: bool, asked: Asked) -> Self {
+    fn new(is_request: bool, request_kind: RequestKind) -> Self {
         Self {
-            asked,
+            request_kind,
             is_request,
-            start: Start::Wanted { blank: false },
-            is_11: true,
-            fields: 0,
+            start: StartLine::Pending { blank: false },
+            is_http11: true,
+            field_count: 0,
             has_host: false,
             host_is_empty: false,
-            length: None,
+            content_length: None,
             chunked: false,
-            expects: false,
+            has_expect: false,
             upgrade: false,
-            is_raw: false,
+            needs_escaping: false,
             has_odd_case: false,
         }
     }
 
     /// Whether the start line is read.
-    pub(super) fn begun(&self) -> bool {
-        !matches!(self.start, Start::Wanted { .. })
+    pub(super) fn has_start_line(&self) -> bool {
+        !matches!(self.start, StartLine::Pending { .. })
     }
 
     /// Takes the next line; true when it was the empty one that ends the head.
-    pub(super) fn line(&mut self, line: &[u8], limits: &Limits) -> Result<bool, Refusal> {
+    pub(super) fn line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<bool, RejectReason> {
         match self.start {
             // RFC 9112 section 2.2: some old clients send one CRLF too many after a POST.
-            Start::Wanted { blank: false } if self.is_request && line.is_empty() => {
-                self.start = Start::Wanted { blank: true };
+            StartLine::Pending { blank: false } if self.is_request && line.is_empty() => {
+                self.start = StartLine::Pending { blank: true };
             }
-            Start::Wanted { .. } if self.is_request => self.request_line(line, limits)?,
-            Start::Wanted { .. } => self.status_line(line)?,
+            StartLine::Pending { .. } if self.is_request => self.parse_request_line(line, limits)?,
+            StartLine::Pending { .. } => self.parse_status_line(line)?,
             _ if line.is_empty() => return Ok(true),
-            _ => self.field(line, limits)?,
+            _ => self.parse_field(line, limits)?,
         }
         Ok(false)
     }
 
-    fn request_line(&mut self, line: &[u8], limits: &Limits) -> Result<(), Refusal> {
-        let Some((method, target, version)) = three_parts(line) else {
+    fn parse_request_line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<(), RejectReason> {
+        let Some((method, target, version)) = split_start_line(line) else {
             check_text(line, true)?;
-            return Err(Refusal::BadRequestLine);
+            return Err(RejectReason::BadRequestLine);
         };
-        if method.is_empty() || method.len() > METHOD_MAX || !method.iter().all(|&byte| is_token(byte)) {
+        if method.is_empty() || method.len() > MAX_METHOD_LEN || !method.iter().all(|&byte| is_token(byte)) {
             check_text(method, true)?;
-            return Err(Refusal::BadRequestLine);
+            return Err(RejectReason::BadRequestLine);
         }
         if target.is_empty() {
-            return Err(Refusal::BadRequestLine);
+            return Err(RejectReason::BadRequestLine);
         }
-        self.is_11 = version_is_11(version)?;
+        self.is_http11 = parse_version(version)?;
         let form = check_target(method, target, limits.ws_targets)?;
-        self.asked = match method {
-            b"HEAD" => Asked::Head,
-            b"CONNECT" => Asked::Connect,
-            _ => Asked::Plain,
+        self.request_kind = match method {
+            b"HEAD" => RequestKind::Head,
+            b"CONNECT" => RequestKind::Connect,
+            _ => RequestKind::Plain,
         };
-        let bodies = match method {
-            b"CONNECT" | b"TRACE" => Bodies::Never,
-            b"GET" | b"HEAD" | b"DELETE" | b"OPTIONS" => Bodies::Overlooked,
-            _ => Bodies::Usual,
+        let body_semantics = match method {
+            b"CONNECT" | b"TRACE" => BodySemantics::Forbidden,
+            b"GET" | b"HEAD" | b"DELETE" | b"OPTIONS" => BodySemantics::Undefined,
+            _ => BodySemantics::Allowed,
         };
-        self.is_raw = uri::is_raw(target)?;
-        self.start = Start::Request { form, bodies };
+        self.needs_escaping = uri::needs_escaping(target)?;
+        self.start = StartLine::Request { form, body_semantics };
         Ok(())
     }
 
-    fn status_line(&mut self, line: &[u8]) -> Result<(), Refusal> {
+    fn parse_status_line(&mut self, line: &[u8]) -> Result<(), RejectReason> {
         check_text(line, false)?;
-        let (version, rest) = line.split_at_checked(8).ok_or(Refusal::BadStatusLine)?;
-        self.is_11 = version_is_11(version)?;
-        let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else { return Err(Refusal::BadStatusLine) };
+        let (version, rest) = line.split_at_checked(8).ok_or(RejectReason::BadStatusLine)?;
+        self.is_http11 = parse_version(version)?;
+        let (Some(b' '), Some(digits)) = (rest.first(), rest.get(1..4)) else { return Err(RejectReason::BadStatusLine) };
         if !digits.iter().all(u8::is_ascii_digit) || !matches!(rest.get(4), None | Some(b' ')) {
-            return Err(Refusal::BadStatusLine);
+            return Err(RejectReason::BadStatusLine);
         }
         let status = digits.iter().fold(0, |status, &digit| status * 10 + u16::from(digit - b'0'));
         // RFC 9110 knows none from 600 up, and some large sites send them.
         if status < 100 {
-            return Err(Refusal::BadStatusLine);
+            return Err(RejectReason::BadStatusLine);
         }
-        self.start = Start::Answer { status };
+        self.start = StartLine::Response { status };
         Ok(())
     }
 
-    fn field(&mut self, line: &[u8], limits: &Limits) -> Result<(), Refusal> {
-        self.fields += 1;
-        if self.fields > limits.fields {
-            return Err(Refusal::TooManyHeaders);
+    fn parse_field(&mut self, line: &[u8], limits: &MessageLimits) -> Result<(), RejectReason> {
+        self.field_count += 1;
+        if self.field_count > limits.fields {
+            return Err(RejectReason::TooManyHeaders);
         }
         let field = Field::parse(line, self.is_request)?;
         self.has_odd_case |= self.is_request && fixed_case(field.name).is_some_and(|name| name != field.name);
         match field.name.len() {
-            4 if field.is_like(b"host") => self.host(&field),
-            6 if self.is_request && field.is_like(b"expect") => self.expect(&field),
-            7 if field.is_like(b"upgrade") => {
-                self.upgrade |= asks_upgrade(field.value);
+            4 if field.name_matches(b"host") => self.parse_host(&field),
+            6 if self.is_request && field.name_matches(b"expect") => self.parse_expect(&field),
+            7 if field.name_matches(b"upgrade") => {
+                self.upgrade |= requests_upgrade(field.value);
                 Ok(())
             }
-            14 if field.is_like(b"content-length") => self.content_length(&field),
-            17 if field.is_like(b"transfer-encoding") => self.transfer_encoding(&field),
+            14 if field.name_matches(b"content-length") => self.parse_content_length(&field),
+            17 if field.name_matches(b"transfer-encoding") => self.parse_transfer_encoding(&field),
             _ => Ok(()),
         }
     }
 
-    fn host(&mut self, field: &Field<'_>) -> Result<(), Refusal> {
+    fn parse_host(&mut self, field: &Field<'_>) -> Result<(), RejectReason> {
         if !self.is_request {
             return Ok(());
         }
         if self.has_host {
-            return Err(Refusal::DuplicateHost);
+            return Err(RejectReason::DuplicateHost);
         }
         let host = field.trimmed();
         if !host.is_empty() && !is_authority(host, false) {
-            return Err(Refusal::BadHost);
+            return Err(RejectReason::BadHost);
         }
         self.has_host = true;
         self.host_is_empty = host.is_empty();
         Ok(())
     }
 
-    fn expect(&mut self, field: &Field<'_>) -> Result<(), Refusal> {
-        if self.expects || !field.trimmed().eq_ignore_ascii_case(b"100-continue") {
-            return Err(Refusal::BadExpect);
+    fn parse_expect(&mut self, field: &Field<'_>) -> Result<(), RejectReason> {
+        if self.has_expect || !field.trimmed().eq_ignore_ascii_case(b"100-continue") {
+            return Err(RejectReason::BadExpect);
         }
-        self.expects = true;
+        self.has_expect = true;
         Ok(())
     }
 
-    fn content_length(&mut self, field: &Field<'_>) -> Result<(), Refusal> {
+    fn parse_content_length(&mut self, field: &Field<'_>) -> Result<(), RejectReason> {
         if field.name.contains(&b'_') {
-            return Err(Refusal::BadHeaderName);
+            return Err(RejectReason::BadHeaderName);
         }
-        if self.length.is_some() {
-            return Err(Refusal::DuplicateContentLength);
+        if self.content_length.is_some() {
+            return Err(RejectReason::DuplicateContentLength);
         }
         if self.chunked {
-            return Err(Refusal::LengthAndChunked);
+            return Err(RejectReason::LengthAndChunked);
         }
-        self.length = Some(decimal(field.trimmed()).ok_or(Refusal::BadContentLength)?);
+        self.content_length = Some(parse_decimal(field.trimmed()).ok_or(RejectReason::BadContentLength)?);
         Ok(())
     }
 
-    fn transfer_encoding(&mut self, field: &Field<'_>) -> Result<(), Refusal> {
+    fn parse_transfer_encoding(&mut self, field: &Field<'_>) -> Result<(), RejectReason> {
         if field.name.contains(&b'_') {
-            return Err(Refusal::BadHeaderName);
+            return Err(RejectReason::BadHeaderName);
         }
-        if self.length.is_some() {
-            return Err(Refusal::LengthAndChunked);
+        if self.content_length.is_some() {
+            return Err(RejectReason::LengthAndChunked);
         }
-        if self.chunked || !field.trimmed().eq_ignore_ascii_case(b"chunked") || !self.is_11 {
-            return Err(Refusal::BadTransferEncoding);
+        if self.chunked || !field.trimmed().eq_ignore_ascii_case(b"chunked") || !self.is_http11 {
+            return Err(RejectReason::BadTransferEncoding);
         }
         self.chunked = true;
         Ok(())
     }
 
     /// How the message with this head is framed.
-    pub(super) fn framing(&self) -> Result<Framing, Refusal> {
+    pub(super) fn framing(&self) -> Result<Framing, RejectReason> {
         match self.start {
-            Start::Request { form, bodies } => self.request_framing(form, bodies),
-            Start::Answer { status } => self.answer_framing(status),
-            Start::Wanted { .. } => Err(Refusal::BadRequestLine),
+            StartLine::Request { form, body_semantics } => self.request_framing(form, body_semantics),
+            StartLine::Response { status } => self.response_framing(status),
+            StartLine::Pending { .. } => Err(RejectReason::BadRequestLine),
         }
     }
 
     /// Returns the text that replaces `head`, the bytes of this head, if its target or a header name must be rewritten.
     pub(super) fn rewritten(&self, head: &[u8]) -> Option<Vec<u8>> {
-        if !self.is_raw && !self.has_odd_case {
+        if !self.needs_escaping && !self.has_odd_case {
             return None;
         }
-        let mut head = if self.is_raw { uri::head_for_uris(head) } else { head.to_vec() };
+        let mut head = if self.needs_escaping { uri::escape_head(head) } else { head.to_vec() };
         for line in head.split_mut(|&byte| byte == b'\n') {
             if let Some(name) = line.split(|&byte| byte == b':').next().and_then(fixed_case) {
                 line[..name.len()].copy_from_slice(name);
@@ -276,46 +276,46 @@ impl Head {
         Some(head)
     }
 
-    fn request_framing(&self, form: Form, bodies: Bodies) -> Result<Framing, Refusal> {
-        let needs_host = self.is_11 && form != Form::Authority;
-        if needs_host && !self.has_host || form == Form::Origin && self.has_host && self.host_is_empty {
-            return Err(Refusal::MissingHost);
+    fn request_framing(&self, form: TargetForm, body_semantics: BodySemantics) -> Result<Framing, RejectReason> {
+        let needs_host = self.is_http11 && form != TargetForm::Authority;
+        if needs_host && !self.has_host || form == TargetForm::Origin && self.has_host && self.host_is_empty {
+            return Err(RejectReason::MissingHost);
         }
-        let body = self.announced_body().unwrap_or(Body::None);
-        let upgrades = self.upgrade && self.is_11 && self.asked == Asked::Plain;
-        let is_overlooked = bodies == Bodies::Overlooked && body != Body::None;
+        let body = self.declared_body().unwrap_or(BodyFraming::None);
+        let is_upgrade = self.upgrade && self.is_http11 && self.request_kind == RequestKind::Plain;
+        let has_ambiguous_body = body_semantics == BodySemantics::Undefined && body != BodyFraming::None;
         // A server that overlooks the body and switches protocols takes it for the first bytes of the new one.
-        if body != Body::None && bodies == Bodies::Never || is_overlooked && upgrades {
-            return Err(Refusal::UnexpectedBody);
+        if body != BodyFraming::None && body_semantics == BodySemantics::Forbidden || has_ambiguous_body && is_upgrade {
+            return Err(RejectReason::UnexpectedBody);
         }
-        let asked = if upgrades { Asked::Upgrade } else { self.asked };
-        Ok(Framing { asked, interim: false, body, is_overlooked })
+        let request_kind = if is_upgrade { RequestKind::Upgrade } else { self.request_kind };
+        Ok(Framing { request_kind, interim: false, body, has_ambiguous_body })
     }
 
-    fn answer_framing(&self, status: u16) -> Result<Framing, Refusal> {
-        let framing = |body| Ok(Framing { asked: self.asked, interim: false, body, is_overlooked: false });
-        let announced = self.announced_body();
+    fn response_framing(&self, status: u16) -> Result<Framing, RejectReason> {
+        let framing = |body| Ok(Framing { request_kind: self.request_kind, interim: false, body, has_ambiguous_body: false });
+        let declared = self.declared_body();
         match status {
-            101 if self.asked != Asked::Upgrade || !self.is_11 => Err(Refusal::UnaskedUpgrade),
-            101 => framing(Body::Raw),
+            101 if self.request_kind != RequestKind::Upgrade || !self.is_http11 => Err(RejectReason::UnsolicitedUpgrade),
+            101 => framing(BodyFraming::Raw),
             // RFC 9112 section 6.3: length and coding of a 2xx answer to CONNECT mean nothing.
-            200..300 if self.asked == Asked::Connect => framing(Body::Raw),
+            200..300 if self.request_kind == RequestKind::Connect => framing(BodyFraming::Raw),
             // These end with their head, whatever it announces. A server that announces a body may still send it.
             100..200 | 204 => {
-                let is_overlooked = !matches!(announced, None | Some(Body::None));
-                Ok(Framing { interim: status != 204, asked: self.asked, body: Body::None, is_overlooked })
+                let has_ambiguous_body = !matches!(declared, None | Some(BodyFraming::None));
+                Ok(Framing { interim: status != 204, request_kind: self.request_kind, body: BodyFraming::None, has_ambiguous_body })
             }
-            304 => framing(Body::None),
-            _ if self.asked == Asked::Head => framing(Body::None),
-            _ => framing(announced.unwrap_or(Body::ToClose)),
+            304 => framing(BodyFraming::None),
+            _ if self.request_kind == RequestKind::Head => framing(BodyFraming::None),
+            _ => framing(declared.unwrap_or(BodyFraming::UntilClose)),
         }
     }
 
-    fn announced_body(&self) -> Option<Body> {
-        match (self.chunked, self.length) {
-            (true, _) => Some(Body::Chunked),
-            (false, Some(0)) => Some(Body::None),
-            (false, Some(length)) => Some(Body::Length(length)),
+    fn declared_body(&self) -> Option<BodyFraming> {
+        match (self.chunked, self.content_length) {
+            (true, _) => Some(BodyFraming::Chunked),
+            (false, Some(0)) => Some(BodyFraming::None),
+            (false, Some(length)) => Some(BodyFraming::Length(length)),
             (false, None) => None,
         }
     }
@@ -326,16 +326,16 @@ fn fixed_case(name: &[u8]) -> Option<&'static [u8]> {
 }
 
 /// `HTTP/1.1` or `HTTP/1.0`.
-fn version_is_11(version: &[u8]) -> Result<bool, Refusal> {
+fn parse_version(version: &[u8]) -> Result<bool, RejectReason> {
     match version {
         b"HTTP/1.1" => Ok(true),
         b"HTTP/1.0" => Ok(false),
-        other => check_text(other, true).and(Err(Refusal::BadVersion)),
+        other => check_text(other, true).and(Err(RejectReason::BadVersion)),
     }
 }
 
 /// Whether an Upgrade names anything but h2c, which Java clients send with every request and which is never accepted.
-fn asks_upgrade(value: &[u8]) -> bool {
+fn requests_upgrade(value: &[u8]) -> bool {
     value
         .split(|&byte| byte == b',')
         .map(<[u8]>::trim_ascii)
@@ -343,7 +343,7 @@ fn asks_upgrade(value: &[u8]) -> bool {
 }
 
 /// Digits without a leading zero, at most 18 of them: hyper keeps the two highest values for itself.
-pub(super) fn decimal(value: &[u8]) -> Option<u64> {
+pub(super) fn parse_decimal(value: &[u8]) -> Option<u64> {
     let plain = matches!(value, [b'0'] | [b'1'..=b'9', ..]) && value.len() <= 18;
     if !plain || !value.iter().all(u8::is_ascii_digit) {
         return None;

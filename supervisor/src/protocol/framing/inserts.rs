@@ -9,62 +9,62 @@ use http::{HeaderMap, Response};
 
 /// Where the services behind a server's gate leave such bytes.
 #[derive(Debug, Clone, Default)]
-pub struct Inserts(Arc<Shared>);
+pub struct InsertQueue(Arc<QueueState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct QueueState {
     /// Whether anything waits, so that most writes take no lock.
-    any: AtomicBool,
-    waiting: Mutex<Waiting>,
+    has_pending: AtomicBool,
+    pending: Mutex<PendingOutput>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingOutput {
     interim: Vec<u8>,
     trailers: Vec<u8>,
 }
 
-impl Inserts {
+impl InsertQueue {
     /// Sends an interim answer at once, before the answer that is due.
-    pub fn interim(&self, answer: &Response<()>) {
-        let status = answer.status();
+    pub fn push_interim(&self, response: &Response<()>) {
+        let status = response.status();
         let line = format!("HTTP/1.1 {} {}\r\n", status.as_str(), status.canonical_reason().unwrap_or_default());
-        self.with(|waiting| {
-            waiting.interim.extend_from_slice(line.as_bytes());
-            write_fields(&mut waiting.interim, answer.headers());
-            waiting.interim.extend_from_slice(b"\r\n");
+        self.with_pending(|pending| {
+            pending.interim.extend_from_slice(line.as_bytes());
+            write_fields(&mut pending.interim, response.headers());
+            pending.interim.extend_from_slice(b"\r\n");
         });
     }
 
     /// Sends trailers at the end of the chunked answer that is under way.
     pub fn trailers(&self, trailers: &HeaderMap) {
-        self.with(|waiting| {
-            waiting.trailers.clear();
-            write_fields(&mut waiting.trailers, trailers);
+        self.with_pending(|pending| {
+            pending.trailers.clear();
+            write_fields(&mut pending.trailers, trailers);
         });
     }
 
-    pub(super) fn any(&self) -> bool {
-        self.0.any.load(Relaxed)
+    pub(super) fn has_pending(&self) -> bool {
+        self.0.has_pending.load(Relaxed)
     }
 
     pub(super) fn take_interim(&self) -> Vec<u8> {
-        self.with(|waiting| std::mem::take(&mut waiting.interim))
+        self.with_pending(|pending| std::mem::take(&mut pending.interim))
     }
 
     pub(super) fn has_trailers(&self) -> bool {
-        self.any() && self.with(|waiting| !waiting.trailers.is_empty())
+        self.has_pending() && self.with_pending(|pending| !pending.trailers.is_empty())
     }
 
     pub(super) fn take_trailers(&self) -> Vec<u8> {
-        self.with(|waiting| std::mem::take(&mut waiting.trailers))
+        self.with_pending(|pending| std::mem::take(&mut pending.trailers))
     }
 
-    fn with<T>(&self, change: impl FnOnce(&mut Waiting) -> T) -> T {
-        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(&mut waiting);
-        self.0.any.store(!waiting.interim.is_empty() || !waiting.trailers.is_empty(), Relaxed);
-        changed
+    fn with_pending<T>(&self, f: impl FnOnce(&mut PendingOutput) -> T) -> T {
+        let mut pending = self.0.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = f(&mut pending);
+        self.0.has_pending.store(!pending.interim.is_empty() || !pending.trailers.is_empty(), Relaxed);
+        result
     }
 }
 

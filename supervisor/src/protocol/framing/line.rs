@@ -2,7 +2,7 @@
 
 use memchr::memchr;
 
-use super::Refusal;
+use super::RejectReason;
 
 /// A line without its CRLF, and where the next one begins.
 pub(super) struct Line<'a> {
@@ -15,20 +15,20 @@ pub(super) struct Line<'a> {
 pub(super) fn next_line<'a>(
     input: &'a [u8],
     from: usize,
-    seen: &mut usize,
+    scanned: &mut usize,
     limit: usize,
-) -> Result<Option<Line<'a>>, Refusal> {
-    let start = from.max(*seen);
+) -> Result<Option<Line<'a>>, RejectReason> {
+    let start = from.max(*scanned);
     let Some(offset) = memchr(b'\n', &input[start..]) else {
-        *seen = input.len();
+        *scanned = input.len();
         return Ok(None);
     };
     let end = start + offset + 1;
     if end > limit {
-        return Err(Refusal::HeadTooLarge);
+        return Err(RejectReason::HeadTooLarge);
     }
-    *seen = end;
-    let Some(text) = input[from..end - 1].strip_suffix(b"\r") else { return Err(Refusal::BareLf) };
+    *scanned = end;
+    let Some(text) = input[from..end - 1].strip_suffix(b"\r") else { return Err(RejectReason::BareLf) };
     Ok(Some(Line { text, end }))
 }
 
@@ -40,30 +40,30 @@ pub(super) struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// Splits and checks a line. A value may have bytes above 0x7e, but not in a request whose value is read as text here.
-    pub(super) fn parse(line: &'a [u8], is_request: bool) -> Result<Self, Refusal> {
-        let Some(length) = line.iter().position(|&byte| !is_token(byte)) else { return Err(Refusal::BadHeaderName) };
+    pub(super) fn parse(line: &'a [u8], is_request: bool) -> Result<Self, RejectReason> {
+        let Some(length) = line.iter().position(|&byte| !is_token(byte)) else { return Err(RejectReason::BadHeaderName) };
         match line[length] {
             b':' if length > 0 => {}
-            b' ' | b'\t' if length == 0 => return Err(Refusal::ObsFold),
+            b' ' | b'\t' if length == 0 => return Err(RejectReason::ObsFold),
             b' ' | b'\t' if line[length..].iter().find(|&&byte| byte != b' ' && byte != b'\t') == Some(&b':') => {
-                return Err(Refusal::SpaceBeforeColon);
+                return Err(RejectReason::SpaceBeforeColon);
             }
-            other => return Err(bad_byte(other).unwrap_or(Refusal::BadHeaderName)),
+            other => return Err(classify_bad_byte(other).unwrap_or(RejectReason::BadHeaderName)),
         }
         let (name, value) = (&line[..length], &line[length + 1..]);
         check_text(value, false)?;
         let field = Self { name, value };
-        if is_request && !value.is_ascii() && field.is_read_here() {
-            return Err(Refusal::NonAscii);
+        if is_request && !value.is_ascii() && field.is_interpreted() {
+            return Err(RejectReason::NonAscii);
         }
         Ok(field)
     }
 
     /// Whether the supervisor itself acts on the value: by framing the message, or by what it removes, answers and passes on.
-    pub(super) fn is_read_here(&self) -> bool {
-        const READ: [&[u8]; 8] =
+    pub(super) fn is_interpreted(&self) -> bool {
+        const INTERPRETED: [&[u8]; 8] =
             [b"connection", b"content-length", b"expect", b"host", b"te", b"trailer", b"transfer-encoding", b"upgrade"];
-        READ.iter().any(|name| self.is_like(name))
+        INTERPRETED.iter().any(|name| self.name_matches(name))
     }
 
     /// The value without the optional white space around it.
@@ -72,18 +72,18 @@ impl<'a> Field<'a> {
     }
 
     /// Whether the name is `name` (given in lower case with `-`), also when spelled with underscores.
-    pub(super) fn is_like(&self, name: &[u8]) -> bool {
+    pub(super) fn name_matches(&self, name: &[u8]) -> bool {
         self.name.len() == name.len()
             && self
                 .name
                 .iter()
                 .zip(name)
-                .all(|(&got, &want)| got.to_ascii_lowercase() == want || (got == b'_' && want == b'-'))
+                .all(|(&actual, &expected)| actual.to_ascii_lowercase() == expected || (actual == b'_' && expected == b'-'))
     }
 
     /// Whether it may come after the body: nothing that frames, routes, controls or identifies the message.
-    pub(super) fn may_trail(&self) -> bool {
-        const NEVER: [&[u8]; 21] = [
+    pub(super) fn is_allowed_trailer(&self) -> bool {
+        const FORBIDDEN: [&[u8]; 21] = [
             b"authorization",
             b"cache-control",
             b"connection",
@@ -106,33 +106,33 @@ impl<'a> Field<'a> {
             b"x-http-method-override",
             b"x-forwarded-client-cert",
         ];
-        !NEVER.iter().any(|name| self.is_like(name))
+        !FORBIDDEN.iter().any(|name| self.name_matches(name))
     }
 }
 
 /// Checks a value, a reason phrase or the like: visible bytes, space and tab.
-pub(super) fn check_text(text: &[u8], ascii: bool) -> Result<(), Refusal> {
+pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReason> {
     // Without an early exit the loop runs on whole vectors; which byte it was matters only for refused ones.
-    let fine = text.iter().fold(true, |fine, &byte| fine & (byte >= b' ' && byte != 0x7f && byte < 0x80));
-    if fine {
+    let valid = text.iter().fold(true, |valid, &byte| valid & (byte >= b' ' && byte != 0x7f && byte < 0x80));
+    if valid {
         return Ok(());
     }
     for &byte in text {
         match byte {
             b'\t' => {}
-            0x80.. if !ascii => {}
-            byte => bad_byte(byte).map_or(Ok(()), Err)?,
+            0x80.. if !ascii_only => {}
+            byte => classify_bad_byte(byte).map_or(Ok(()), Err)?,
         }
     }
     Ok(())
 }
 
 /// What is wrong with a byte that no text may hold.
-pub(super) fn bad_byte(byte: u8) -> Option<Refusal> {
+pub(super) fn classify_bad_byte(byte: u8) -> Option<RejectReason> {
     match byte {
-        b'\r' => Some(Refusal::BareCr),
-        0..b' ' | 0x7f => Some(Refusal::ControlByte),
-        0x80.. => Some(Refusal::NonAscii),
+        b'\r' => Some(RejectReason::BareCr),
+        0..b' ' | 0x7f => Some(RejectReason::ControlByte),
+        0x80.. => Some(RejectReason::NonAscii),
         _ => None,
     }
 }
@@ -153,7 +153,7 @@ pub(super) fn is_token(byte: u8) -> bool {
 }
 
 /// Splits a start line at its first two spaces.
-pub(super) fn three_parts(line: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+pub(super) fn split_start_line(line: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let first = memchr(b' ', line)?;
     let second = first + 1 + memchr(b' ', &line[first + 1..])?;
     Some((&line[..first], &line[first + 1..second], &line[second + 1..]))

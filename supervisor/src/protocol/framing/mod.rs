@@ -38,21 +38,21 @@ mod refusal;
 mod target;
 mod uri;
 
-pub use counted::{CountedIo, Flooded, OpenedStreams, RefusedStreams};
-pub use exchange::{Exchange, ReadState};
-pub use fault::Fault;
-pub use fields::{check_answer, check_request, check_trailers};
+pub use counted::{CountedIo, FloodSignal, OpenedStreams, RejectedStreams};
+pub use exchange::{ExchangeTracker, ReadState};
+pub use fault::RejectionDiagnostic;
+pub use fields::{check_response, check_request, check_trailers};
 pub use follow::Gate;
-pub use frames::{Flood, Frames, Peer, StreamRefusal};
+pub use frames::{FloodKind, FrameTracker, PeerRole, StreamRejection};
 pub use handle::GateHandle;
-pub use inserts::Inserts;
-pub use nova_daemon::socket_names::names_a_socket;
-pub use refusal::{Refusal, refusal_response};
-pub use uri::{in_a_uri, on_the_wire};
+pub use inserts::InsertQueue;
+pub use nova_daemon::socket_names::is_socket_authority;
+pub use refusal::{RejectReason, rejection_response};
+pub use uri::{escape_target, unescape_target};
 
 /// What a gate accepts, and how much of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Limits {
+pub struct MessageLimits {
     /// Longest head in bytes, from the first byte of its first line to the end of its empty line.
     pub head_bytes: usize,
     /// Most header lines of a head: what hyper's parser holds by default.
@@ -62,36 +62,36 @@ pub struct Limits {
     /// Most trailer lines.
     pub trailer_fields: usize,
     /// Most 1xx answers before the final one.
-    pub interim_answers: u8,
+    pub interim_responses: u8,
     /// Most requests of one connection that wait for their answers at a time.
     pub pipelined: usize,
     /// Whether an absolute target may be one of `ws://`: from clients that ask a proxy for a WebSocket.
     pub ws_targets: bool,
     /// From the first byte of a head to its last.
-    pub head_time: std::time::Duration,
+    pub head_timeout: std::time::Duration,
 }
 
-impl Default for Limits {
+impl Default for MessageLimits {
     fn default() -> Self {
         Self {
             head_bytes: 64 * 1024,
             fields: 100,
             trailer_bytes: 8 * 1024,
             trailer_fields: 32,
-            interim_answers: 16,
+            interim_responses: 16,
             pipelined: 32,
             ws_targets: false,
-            head_time: std::time::Duration::from_secs(10),
+            head_timeout: std::time::Duration::from_secs(10),
         }
     }
 }
 
-impl Limits {
+impl MessageLimits {
     /// For the messages that go on from here: a head that was accepted at the limit still fits when it has been given the
     /// headers that we add, of which the longest names two identities of up to 2 KiB, and when its path, of up to 8 KiB, is
     /// escaped.
     #[must_use]
-    pub fn of_what_is_sent(self) -> Self {
+    pub fn for_forwarding(self) -> Self {
         Self { head_bytes: self.head_bytes + 16 * 1024, fields: self.fields + 8, ..self }
     }
 
@@ -99,13 +99,13 @@ impl Limits {
     /// limit is six times as much, which a peer that reads nothing can make it hold.
     #[must_use]
     pub fn buffer_bytes(self) -> usize {
-        self.of_what_is_sent().head_bytes.max(64 * 1024)
+        self.for_forwarding().head_bytes.max(64 * 1024)
     }
 }
 
 /// What a request means for the framing of its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum RequestKind {
     /// Nothing special.
     Plain,
     /// HEAD: the answer has no body.
@@ -116,10 +116,10 @@ pub enum Asked {
     Upgrade,
 }
 
-impl Asked {
+impl RequestKind {
     /// The meaning of a request's method (an upgrade is not visible in it).
     #[must_use]
-    pub fn by_method(method: &http::Method) -> Self {
+    pub fn from_method(method: &http::Method) -> Self {
         match *method {
             http::Method::HEAD => Self::Head,
             http::Method::CONNECT => Self::Connect,
@@ -130,22 +130,22 @@ impl Asked {
 
 /// One step of a gate: at most one event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Step {
+pub struct GateStep {
     /// Bytes at the front of the input that may go on.
     pub release: usize,
     /// What happened at the end of them.
-    pub event: Event,
+    pub event: GateEvent,
 }
 
 /// What a step came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum GateEvent {
     /// Nothing more can be said without more input.
-    More,
+    NeedMore,
     /// A request head is complete.
-    Request(Asked),
+    Request(RequestKind),
     /// The head of a final answer, or of a 1xx when `interim`, is complete.
-    Answer {
+    Response {
         /// A 1xx: the final answer is still to come.
         interim: bool,
     },
@@ -158,13 +158,13 @@ pub enum Event {
 /// What [`Gate::feed`] came to over a whole input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
-pub struct Progress {
+pub struct FeedProgress {
     /// Bytes at the front of the input that may go on. Show the rest again, with what follows it.
     pub release: usize,
     /// Heads completed.
     pub heads: usize,
     /// Messages completed.
-    pub ends: usize,
+    pub messages: usize,
     /// Why nothing after `release` will ever go on.
-    pub refusal: Option<Refusal>,
+    pub rejection: Option<RejectReason>,
 }

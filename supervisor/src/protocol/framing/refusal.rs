@@ -4,7 +4,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{}", self.as_str())]
 #[repr(u8)]
-pub enum Refusal {
+pub enum RejectReason {
     /// A line ends with LF alone.
     BareLf = 1,
     /// A CR that is not part of a line end.
@@ -61,9 +61,9 @@ pub enum Refusal {
     /// More 1xx answers than the limit.
     TooManyInterim,
     /// 101 to a request that asked for no upgrade.
-    UnaskedUpgrade,
+    UnsolicitedUpgrade,
     /// An answer that no request waits for.
-    UnaskedAnswer,
+    UnsolicitedResponse,
     /// TLS, where HTTP is spoken without it.
     Tls,
     /// A header of the PROXY protocol, which nobody reads here.
@@ -72,7 +72,7 @@ pub enum Refusal {
     NotHttp,
 }
 
-impl Refusal {
+impl RejectReason {
     /// Every refusal, in the order of their numbers.
     pub const ALL: [Self; 32] = [
         Self::BareLf,
@@ -102,8 +102,8 @@ impl Refusal {
         Self::BadChunk,
         Self::BadTrailer,
         Self::TooManyInterim,
-        Self::UnaskedUpgrade,
-        Self::UnaskedAnswer,
+        Self::UnsolicitedUpgrade,
+        Self::UnsolicitedResponse,
         Self::Tls,
         Self::ProxyHeader,
         Self::NotHttp,
@@ -140,8 +140,8 @@ impl Refusal {
             Self::BadChunk => "bad_chunk",
             Self::BadTrailer => "bad_trailer",
             Self::TooManyInterim => "too_many_interim",
-            Self::UnaskedUpgrade => "unasked_upgrade",
-            Self::UnaskedAnswer => "unasked_answer",
+            Self::UnsolicitedUpgrade => "unasked_upgrade",
+            Self::UnsolicitedResponse => "unasked_answer",
             Self::Tls => "tls_without_tls_port",
             Self::ProxyHeader => "proxy_header",
             Self::NotHttp => "not_http",
@@ -175,15 +175,15 @@ impl Refusal {
         }
     }
 
-    pub(super) fn from_number(number: u8) -> Option<Self> {
+    pub(super) fn from_u8(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number.checked_sub(1)?)).copied()
     }
 }
 
 /// The whole answer to a refused request, as bytes: the connection closes after it.
 #[must_use]
-pub fn refusal_response(refusal: Refusal) -> Vec<u8> {
-    let (status, body) = (refusal.status(), refusal.body());
+pub fn rejection_response(reason: RejectReason) -> Vec<u8> {
+    let (status, body) = (reason.status(), reason.body());
     format!(
         "HTTP/1.1 {} {}\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
         status.as_str(),
@@ -198,13 +198,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_names_are_one_to_one() {
-        for (at, refusal) in Refusal::ALL.into_iter().enumerate() {
-            assert_eq!(refusal as usize, at + 1);
-            assert_eq!(Refusal::from_number(refusal as u8), Some(refusal));
-            assert_eq!(Refusal::ALL.iter().filter(|other| other.as_str() == refusal.as_str()).count(), 1);
+    fn codes_and_labels_are_unique() {
+        for (index, reason) in RejectReason::ALL.into_iter().enumerate() {
+            assert_eq!(reason as usize, index + 1);
+            assert_eq!(RejectReason::from_u8(reason as u8), Some(reason));
+            assert_eq!(RejectReason::ALL.iter().filter(|other| other.as_str() == reason.as_str()).count(), 1);
         }
-        assert_eq!(Refusal::from_number(0), None);
-        assert_eq!(Refusal::from_number(Refusal::ALL.len() as u8 + 1), None);
+        assert_eq!(RejectReason::from_u8(0), None);
+        assert_eq!(RejectReason::from_u8(RejectReason::ALL.len() as u8 + 1), None);
     }
 }

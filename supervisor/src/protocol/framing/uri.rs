@@ -6,11 +6,11 @@
 
 use std::borrow::Cow;
 
-use super::Refusal;
-use super::line::three_parts;
+use super::RejectReason;
+use super::line::split_start_line;
 
 /// Characters that the URIs of the `http` crate do not hold.
-const RAW: [char; 4] = ['"', '<', '>', '`'];
+const ESCAPED_CHARS: [char; 4] = ['"', '<', '>', '`'];
 /// Longest URI of the `http` crate.
 const MAX_LEN: usize = 65_534;
 
@@ -18,42 +18,42 @@ const MAX_LEN: usize = 65_534;
 ///
 /// # Errors
 /// The target is too long for a URI.
-pub(super) fn is_raw(target: &[u8]) -> Result<bool, Refusal> {
-    let raw = target.iter().filter(|&&byte| matches!(byte, b'"' | b'<' | b'>' | b'`')).count();
-    if target.len() + raw > MAX_LEN { Err(Refusal::HeadTooLarge) } else { Ok(raw > 0) }
+pub(super) fn needs_escaping(target: &[u8]) -> Result<bool, RejectReason> {
+    let count = target.iter().filter(|&&byte| matches!(byte, b'"' | b'<' | b'>' | b'`')).count();
+    if target.len() + count > MAX_LEN { Err(RejectReason::HeadTooLarge) } else { Ok(count > 0) }
 }
 
 /// A target in the spelling of a URI.
 #[must_use]
-pub fn in_a_uri(target: &str) -> Cow<'_, str> {
-    if !target.contains(RAW) {
+pub fn escape_target(target: &str) -> Cow<'_, str> {
+    if !target.contains(ESCAPED_CHARS) {
         return Cow::Borrowed(target);
     }
-    let letter = |letter: char| if RAW.contains(&letter) { char::from(letter as u8 | 0x80) } else { letter };
-    Cow::Owned(target.chars().map(letter).collect())
+    let ch = |ch: char| if ESCAPED_CHARS.contains(&ch) { char::from(ch as u8 | 0x80) } else { ch };
+    Cow::Owned(target.chars().map(ch).collect())
 }
 
 /// A head whose target is in the spelling of a URI.
-pub(super) fn head_for_uris(head: &[u8]) -> Vec<u8> {
+pub(super) fn escape_head(head: &[u8]) -> Vec<u8> {
     // The gate has read both from this line: it has a target, and that is ASCII.
-    let Some((method, target, rest)) = three_parts(head) else { return head.to_vec() };
+    let Some((method, target, rest)) = split_start_line(head) else { return head.to_vec() };
     let target = String::from_utf8_lossy(target);
-    [method, in_a_uri(&target).as_bytes(), rest].join(&b' ')
+    [method, escape_target(&target).as_bytes(), rest].join(&b' ')
 }
 
 /// A head, or its first line, with the target as it is sent.
-pub(super) fn head_on_the_wire(head: &[u8]) -> Vec<u8> {
-    on_the_wire(&String::from_utf8_lossy(head)).into_owned().into_bytes()
+pub(super) fn unescape_head(head: &[u8]) -> Vec<u8> {
+    unescape_target(&String::from_utf8_lossy(head)).into_owned().into_bytes()
 }
 
 /// A URI, or the target in it, as it is sent.
 #[must_use]
-pub fn on_the_wire(uri: &str) -> Cow<'_, str> {
+pub fn unescape_target(uri: &str) -> Cow<'_, str> {
     if uri.is_ascii() {
         return Cow::Borrowed(uri);
     }
-    let raw = |letter: char| RAW.into_iter().find(|raw| char::from(*raw as u8 | 0x80) == letter);
-    Cow::Owned(uri.chars().map(|letter| raw(letter).unwrap_or(letter)).collect())
+    let original = |ch: char| ESCAPED_CHARS.into_iter().find(|original| char::from(*original as u8 | 0x80) == ch);
+    Cow::Owned(uri.chars().map(|ch| original(ch).unwrap_or(ch)).collect())
 }
 
 #[cfg(test)]
@@ -64,18 +64,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_target_is_a_uri_in_its_spelling_and_comes_back_as_it_was(target in "/[!-\"$-~]{0,60}") {
-            let spelled = in_a_uri(&target);
-            prop_assert!(spelled.parse::<http::Uri>().is_ok(), "{}", spelled);
-            prop_assert_eq!(on_the_wire(&spelled), &*target);
+        fn escaped_target_parses_and_round_trips(target in "/[!-\"$-~]{0,60}") {
+            let escaped = escape_target(&target);
+            prop_assert!(escaped.parse::<http::Uri>().is_ok(), "{}", escaped);
+            prop_assert_eq!(unescape_target(&escaped), &*target);
         }
     }
 
     #[test]
-    fn what_a_uri_takes_anyway_is_not_copied() {
-        assert!(matches!(in_a_uri("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
-        assert!(matches!(on_the_wire("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
+    fn borrows_when_nothing_to_escape() {
+        assert!(matches!(escape_target("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
+        assert!(matches!(unescape_target("/a{b}|^?c=[d]"), Cow::Borrowed(_)));
         // Letters that stand for nothing stay, and are refused by whoever reads them.
-        assert_eq!(on_the_wire("/caf\u{e9}"), "/caf\u{e9}");
+        assert_eq!(unescape_target("/caf\u{e9}"), "/caf\u{e9}");
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::OnceLock;
 
 use http::{HeaderName, header};
-use nova_engine::never::Spelling;
+use nova_engine::never::NormalizedName;
 
 /// Headers that belong to one connection, whatever `Connection` says.
-pub(super) static CONNECTION_FIELDS: [HeaderName; 7] = [
+pub(super) static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -17,8 +17,8 @@ pub(super) static CONNECTION_FIELDS: [HeaderName; 7] = [
 ];
 
 /// The spelling of a header's name in which it is judged.
-pub(super) fn spelling(name: &HeaderName) -> Spelling<'_> {
-    Spelling::of(name.as_str())
+pub(super) fn normalize(name: &HeaderName) -> NormalizedName<'_> {
+    NormalizedName::new(name.as_str())
 }
 
 /// Headers by which apps learn who calls, from where and for which path: only the supervisor may set them, and a proxy that the port
@@ -29,7 +29,7 @@ pub(super) fn spelling(name: &HeaderName) -> Spelling<'_> {
 /// A name that clients use to say who they are is not among them, however near it is: `X-Auth-Token`, `X-Auth-Key`,
 /// `CF-Access-Client-Id`, `X-Goog-Api-Key`, `Fastly-Key` go to hosts outside.
 #[rustfmt::skip]
-const IDENTITY: [&str; 136] = [
+const IDENTITY_HEADERS: [&str; 136] = [
     "-wsru", "ali-cdn-real-ip", "cdn-real-ip", "cdn-src-ip", "cf-access-authenticated-*", "cf-access-jwt-assertion",
     "cf-connecting-*", "cf-ipcountry", "cf-pseudo-ipv4", "cf-visitor", "client-cert*", "client-ip", "cloudfront-forwarded-proto",
     "cloudfront-viewer-*", "disguised-host", "do-connecting-ip", "eppn", "fastly-client-ip", "fastly-ssl", "fastly-temp-xff",
@@ -54,29 +54,29 @@ const IDENTITY: [&str; 136] = [
 ];
 
 /// Names that the site has added.
-static MORE: OnceLock<Vec<String>> = OnceLock::new();
+static EXTRA_IDENTITY_HEADERS: OnceLock<Vec<String>> = OnceLock::new();
 
 /// Adds names, or their begins with a `*`, to those that only the supervisor may set, for the whole process. To be called once, before
 /// anything is served.
-pub fn add_identity(names: &[String]) {
+pub fn register_identity_headers(names: &[String]) {
     // Only a test calls this twice, with the same names.
-    let _ = MORE.set(names.iter().map(|name| name.to_ascii_lowercase()).collect());
+    let _ = EXTRA_IDENTITY_HEADERS.set(names.iter().map(|name| name.to_ascii_lowercase()).collect());
 }
 
 /// Whether this is such a header, by its [`spelling`].
 pub(super) fn is_identity(name: &str) -> bool {
-    let covers = |entry: &str| match entry.strip_suffix('*') {
-        Some(begin) => name.starts_with(begin),
+    let matches_entry = |entry: &str| match entry.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
         None => name == entry,
     };
     // If an entry covers the name, it is the last one that does not sort behind it.
-    let behind = IDENTITY.partition_point(|entry| entry.trim_end_matches('*') <= name);
-    let known = behind.checked_sub(1).and_then(|at| IDENTITY.get(at));
-    known.is_some_and(|entry| covers(entry)) || MORE.get().is_some_and(|more| more.iter().any(|entry| covers(entry)))
+    let end = IDENTITY_HEADERS.partition_point(|entry| entry.trim_end_matches('*') <= name);
+    let candidate = end.checked_sub(1).and_then(|index| IDENTITY_HEADERS.get(index));
+    candidate.is_some_and(|entry| matches_entry(entry)) || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))
 }
 
 /// Headers between a client and its proxy, and `Proxy`, of which CGI makes the variable that names the proxy to use.
-pub(super) fn is_for_proxies(name: &str) -> bool {
+pub(super) fn is_proxy_header(name: &str) -> bool {
     name == "proxy" || name.starts_with("proxy-")
 }
 
@@ -85,12 +85,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_in_order_and_says_nothing_twice() {
-        let begin = |entry: &'static str| entry.trim_end_matches('*');
-        for pair in IDENTITY.windows(2) {
-            assert!(begin(pair[0]) < begin(pair[1]), "{pair:?}");
-            assert!(!pair[0].ends_with('*') || !pair[1].starts_with(begin(pair[0])), "{pair:?}");
+    fn table_is_sorted_without_overlaps() {
+        let prefix = |entry: &'static str| entry.trim_end_matches('*');
+        for pair in IDENTITY_HEADERS.windows(2) {
+            assert!(prefix(pair[0]) < prefix(pair[1]), "{pair:?}");
+            assert!(!pair[0].ends_with('*') || !pair[1].starts_with(prefix(pair[0])), "{pair:?}");
         }
-        assert!(IDENTITY.iter().all(|entry| is_identity(begin(entry))));
+        assert!(IDENTITY_HEADERS.iter().all(|entry| is_identity(prefix(entry))));
     }
 }

@@ -26,9 +26,9 @@ fn finds_method_override_in_every_spelling() {
 }
 
 #[test]
-fn identity_that_a_client_sent_never_crosses() {
+fn strips_spoofed_identity_headers() {
     let mut headers = HeaderMap::new();
-    let claimed = [
+    let spoofed = [
         "X-Forwarded-Client-Cert",
         "x_forwarded_client_cert",
         "x-forwarded_client-cert",
@@ -102,7 +102,7 @@ fn identity_that_a_client_sent_never_crosses() {
         "X-Amzn-Mtls-Clientcert-Subject",
         "X-SSL-Cert",
     ];
-    for name in claimed {
+    for name in spoofed {
         for _ in 0..2 {
             headers.append(
                 name.parse::<HeaderName>().expect("a name"),
@@ -119,8 +119,8 @@ fn identity_that_a_client_sent_never_crosses() {
 }
 
 #[test]
-fn what_an_app_says_of_itself_to_hosts_outside_passes() {
-    let said = [
+fn keeps_client_credential_headers() {
+    let credentials = [
         "authorization",
         "cf-access-client-id",
         "cf-access-client-secret",
@@ -141,25 +141,25 @@ fn what_an_app_says_of_itself_to_hosts_outside_passes() {
         "x-user-id",
         "x-vercel-protection-bypass",
     ];
-    let mut headers = map(&said.map(|name| (name, "1")));
+    let mut headers = map(&credentials.map(|name| (name, "1")));
     strip_request_headers(&mut headers);
-    assert_eq!(names(&headers), said);
+    assert_eq!(names(&headers), credentials);
 }
 
 #[test]
-fn what_a_trusted_proxy_may_say_stays_in_its_one_spelling() {
+fn keeps_only_exact_trusted_spelling() {
     let mut headers = map(&[
         ("x-forwarded-for", "1.1.1.1"),
         ("x_forwarded_for", "2.2.2.2"),
         ("x-real-ip", "3.3.3.3"),
         ("x-nova-a", "1"),
     ]);
-    strip_request_headers_but(&mut headers, &[XFF]);
+    strip_request_headers_except(&mut headers, &[XFF]);
     assert_eq!(names(&headers), ["x-forwarded-for"]);
 }
 
 #[test]
-fn what_connection_names_goes_before_ours_is_set() {
+fn connection_cannot_strip_our_identity() {
     let mut headers = map(&[
         ("connection", "close, X-Custom ,x-forwarded-client-cert"),
         ("connection", "x-second"),
@@ -174,14 +174,14 @@ fn what_connection_names_goes_before_ours_is_set() {
 }
 
 #[test]
-fn connection_cannot_take_host_or_length_away() {
+fn connection_cannot_strip_host_or_length() {
     let mut headers = map(&[("connection", "host, content-length"), ("host", "a"), ("content-length", "5")]);
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["content-length", "host"]);
 }
 
 #[test]
-fn hop_by_hop_headers_stay_on_their_hop() {
+fn strips_hop_by_hop_headers() {
     let fields = [
         ("connection", "Upgrade, HTTP2-Settings"),
         ("upgrade", "h2c"),
@@ -202,14 +202,14 @@ fn hop_by_hop_headers_stay_on_their_hop() {
 }
 
 #[test]
-fn an_expectation_is_answered_here_and_not_passed_on() {
+fn strips_expect() {
     let mut headers = map(&[("expect", "100-continue"), ("content-length", "5")]);
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["content-length"]);
 }
 
 #[test]
-fn which_trailers_follow_may_be_said() {
+fn keeps_trailer_header() {
     let mut headers = map(&[("trailer", "x-sum"), ("connection", "close")]);
     strip_request_headers(&mut headers);
     assert_eq!(names(&headers), ["trailer"]);
@@ -218,16 +218,16 @@ fn which_trailers_follow_may_be_said() {
 }
 
 #[test]
-fn te_keeps_trailers_and_nothing_else() {
-    for (value, kept) in [("trailers", Some("trailers")), ("gzip, Trailers", Some("trailers")), ("gzip", None)] {
+fn reduces_te_to_trailers() {
+    for (value, expected) in [("trailers", Some("trailers")), ("gzip, Trailers", Some("trailers")), ("gzip", None)] {
         let mut headers = map(&[("te", value)]);
         strip_request_headers(&mut headers);
-        assert_eq!(headers.get(header::TE).map(|te| te.to_str().expect("text")), kept, "{value}");
+        assert_eq!(headers.get(header::TE).map(|te| te.to_str().expect("text")), expected, "{value}");
     }
 }
 
 #[test]
-fn answers_cannot_speak_for_the_supervisor_or_point_elsewhere() {
+fn strips_internal_response_headers() {
     let mut headers = map(&[
         ("x-nova-decision-id", "1"),
         ("x_nova_decision_id", "1"),
@@ -243,7 +243,7 @@ fn answers_cannot_speak_for_the_supervisor_or_point_elsewhere() {
 }
 
 #[test]
-fn trailers_cannot_do_what_headers_cannot() {
+fn strips_forbidden_trailers() {
     let mut trailers = map(&[
         ("grpc-status", "0"),
         ("x_spiffe_id", "x"),
@@ -256,9 +256,9 @@ fn trailers_cannot_do_what_headers_cannot() {
 }
 
 #[test]
-fn an_upgrade_is_to_websocket_alone_and_connection_names_it() {
-    let asked = |upgrade: &'static str, connection: &'static str| {
-        is_to_websocket(&map(&[("upgrade", upgrade), ("connection", connection)]))
+fn recognizes_only_websocket_upgrades() {
+    let is_upgrade = |upgrade: &'static str, connection: &'static str| {
+        is_websocket_upgrade(&map(&[("upgrade", upgrade), ("connection", connection)]))
     };
     for (upgrade, connection) in [
         ("h2c", "upgrade"),
@@ -268,35 +268,35 @@ fn an_upgrade_is_to_websocket_alone_and_connection_names_it() {
         ("websocket/13", "upgrade"),
         ("", "upgrade"),
     ] {
-        assert!(!asked(upgrade, connection), "{upgrade:?} {connection:?}");
+        assert!(!is_upgrade(upgrade, connection), "{upgrade:?} {connection:?}");
     }
-    let twice = map(&[("upgrade", "websocket"), ("upgrade", "h2c"), ("connection", "upgrade")]);
-    assert!(!is_to_websocket(&twice));
-    assert!(asked("websocket", "keep-alive, Upgrade") && asked("WebSocket", "upgrade"));
+    let repeated = map(&[("upgrade", "websocket"), ("upgrade", "h2c"), ("connection", "upgrade")]);
+    assert!(!is_websocket_upgrade(&repeated));
+    assert!(is_upgrade("websocket", "keep-alive, Upgrade") && is_upgrade("WebSocket", "upgrade"));
     let mut headers = map(&[("upgrade", "WebSocket"), ("connection", "keep-alive, upgrade")]);
     strip_request_headers(&mut headers);
     assert!(headers.is_empty());
     set_websocket(&mut headers);
     assert_eq!(names(&headers), ["connection", "upgrade"]);
-    assert!(is_to_websocket(&headers));
+    assert!(is_websocket_upgrade(&headers));
 }
 
 /// A name as a server sees it that makes one variable of all spellings, written down apart from the code under test.
 fn folded(name: &HeaderName) -> String {
-    name.as_str().chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' }).collect()
+    name.as_str().chars().map(|ch| if ch.is_ascii_alphanumeric() { ch } else { '-' }).collect()
 }
 
-fn speaks_for_us(name: &HeaderName) -> bool {
+fn is_reserved(name: &HeaderName) -> bool {
     let name = folded(name);
     ["x-nova-", "x-spiffe-", "x-forwarded-", "client-cert", "x-client-cert", "x-ssl-client", "proxy-"]
         .iter()
-        .any(|ours| name.starts_with(ours))
+        .any(|prefix| name.starts_with(prefix))
         || ["forwarded", "spiffe-id", "x-real-ip", "client-ip", "proxy", "connection", "upgrade"].contains(&&*name)
 }
 
 /// Names near those of ours: with other separators, other case, a letter more or less.
-fn near_name() -> impl Strategy<Value = HeaderName> {
-    let ours = prop::sample::select(vec![
+fn name_variant() -> impl Strategy<Value = HeaderName> {
+    let base = prop::sample::select(vec![
         "x-forwarded-client-cert",
         "x-forwarded-for",
         "x-nova-decision-id",
@@ -311,18 +311,18 @@ fn near_name() -> impl Strategy<Value = HeaderName> {
         "accept",
     ]);
     let separators = prop::collection::vec(prop::sample::select("-_.~+!#$%&'*^`|x".chars().collect::<Vec<_>>()), 6);
-    (ours, separators, any::<u64>()).prop_map(|(ours, separators, case)| {
-        let mut next = separators.into_iter();
-        let spelled: String = ours
+    (base, separators, any::<u64>()).prop_map(|(base, separators, case)| {
+        let mut separators = separators.into_iter();
+        let variant: String = base
             .chars()
             .enumerate()
-            .map(|(at, letter)| match letter {
-                '-' => next.next().unwrap_or('-'),
-                _ if case >> (at % 64) & 1 == 1 => letter.to_ascii_uppercase(),
-                _ => letter,
+            .map(|(index, ch)| match ch {
+                '-' => separators.next().unwrap_or('-'),
+                _ if case >> (index % 64) & 1 == 1 => ch.to_ascii_uppercase(),
+                _ => ch,
             })
             .collect();
-        HeaderName::from_bytes(spelled.as_bytes()).expect("token letters only")
+        HeaderName::from_bytes(variant.as_bytes()).expect("token letters only")
     })
 }
 
@@ -330,25 +330,25 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn fuzz_smoke_no_header_that_speaks_for_us_survives_in_any_spelling(
-        names in prop::collection::vec(near_name(), 0..12), named in prop::collection::vec(near_name(), 0..4),
+    fn fuzz_smoke_strips_reserved_headers(
+        names in prop::collection::vec(name_variant(), 0..12), connection_tokens in prop::collection::vec(name_variant(), 0..4),
     ) {
-        let claimed = HeaderValue::from_static("claimed");
-        let mut headers: HeaderMap = names.into_iter().map(|name| (name, claimed.clone())).collect();
-        for name in named {
+        let spoofed = HeaderValue::from_static("claimed");
+        let mut headers: HeaderMap = names.into_iter().map(|name| (name, spoofed.clone())).collect();
+        for name in connection_tokens {
             headers.append(header::CONNECTION, HeaderValue::from_str(name.as_str()).expect("a value"));
         }
-        let (mut answer, mut trailers) = (headers.clone(), headers.clone());
+        let (mut response, mut trailers) = (headers.clone(), headers.clone());
         strip_request_headers(&mut headers);
-        prop_assert!(!headers.keys().any(speaks_for_us), "{:?}", headers);
-        let ours = HeaderValue::from_static("ours");
-        set_identity(&mut headers, &ours, &ours);
+        prop_assert!(!headers.keys().any(is_reserved), "{:?}", headers);
+        let verified = HeaderValue::from_static("ours");
+        set_identity(&mut headers, &verified, &verified);
         for name in [XFCC, XFF] {
-            prop_assert!(headers.get_all(name).iter().eq([&ours]));
+            prop_assert!(headers.get_all(name).iter().eq([&verified]));
         }
-        strip_response_headers(&mut answer);
-        prop_assert!(!answer.keys().any(|name| folded(name).starts_with("x-nova-") || folded(name) == XFCC.as_str()));
+        strip_response_headers(&mut response);
+        prop_assert!(!response.keys().any(|name| folded(name).starts_with("x-nova-") || folded(name) == XFCC.as_str()));
         strip_trailers(&mut trailers);
-        prop_assert!(!trailers.keys().any(speaks_for_us), "{:?}", trailers);
+        prop_assert!(!trailers.keys().any(is_reserved), "{:?}", trailers);
     }
 }

@@ -5,6 +5,6 @@ mod side;
 mod splice;
 pub(crate) mod stream;
 
-pub use exchange::{Answered, Forward, forward, upgrade};
-pub use side::Side;
-pub use stream::{Bounds, Outcome, both_ways};
+pub use exchange::{UpgradeOutcome, ForwardRequest, forward, upgrade};
+pub use side::CopySide;
+pub use stream::{CopyLimits, CopyOutcome, copy_bidirectional};

@@ -22,107 +22,107 @@ use tokio::io::{AsyncWrite, Interest};
 use crate::net::stream::Stream;
 
 /// Size of a pipe in bytes: four buffers of the copy; more gains nothing.
-const SIZE: usize = 256 * 1024;
+const PIPE_SIZE: usize = 256 * 1024;
 /// Most pipes of a thread; a stream without one is copied. This bounds what the kernel holds for us: 16 MiB a thread.
-const MOST: usize = 64;
+const MAX_PIPES_PER_THREAD: usize = 64;
 /// Most pipes of the process. Their descriptors come out of the eighth of `state::budget` that is for everything else:
 /// a quarter of it at most, however many threads there are.
-static MOST_OF_ALL: LazyLock<usize> = LazyLock::new(|| {
+static MAX_PIPES: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     usize::try_from(limit / (8 * 4 * 2)).unwrap_or(usize::MAX)
 });
-static OPEN: AtomicUsize = AtomicUsize::new(0);
+static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);
 
 /// A pipe, and how much is in it. Dropped empty it goes back to its thread, else it is closed.
 pub(super) struct Pipe {
-    ends: Option<Ends>,
-    held: usize,
+    fds: Option<PipeFds>,
+    len: usize,
     /// For a guest with records: the head of the record that these bytes belong to was written.
     is_announced: bool,
 }
 
-struct Ends {
+struct PipeFds {
     read: OwnedFd,
     write: OwnedFd,
-    _open: Open,
+    _reservation: PipeReservation,
 }
 
 /// A pipe's place among those of the process.
-struct Open;
+struct PipeReservation;
 
 /// The pipes of a thread that nobody uses, and how many there are together.
 #[derive(Default)]
-struct Pipes {
-    free: Vec<Ends>,
-    all: usize,
+struct PipePool {
+    free: Vec<PipeFds>,
+    total: usize,
 }
 
 thread_local! {
-    static PIPES: RefCell<Pipes> = RefCell::default();
+    static PIPES: RefCell<PipePool> = RefCell::default();
 }
 
 /// Whether bytes may go this way without passing through this process.
-pub(super) fn is_possible(from: &Stream, to: &Stream) -> bool {
+pub(super) fn can_splice(from: &Stream, to: &Stream) -> bool {
     matches!((from, to), (Stream::Tcp(_) | Stream::Dialled(..), Stream::Guest(..)))
 }
 
 impl Pipe {
     /// An empty pipe, unless this thread has as many as it may, or the system gives none of this size.
-    pub(super) fn take() -> Option<Self> {
-        let ends = PIPES.with_borrow_mut(|pipes| {
+    pub(super) fn acquire() -> Option<Self> {
+        let fds = PIPES.with_borrow_mut(|pipes| {
             if let Some(free) = pipes.free.pop() {
                 return Some(free);
             }
-            let made = (pipes.all < MOST).then(|| Ends::make().ok()).flatten()?;
-            pipes.all += 1;
-            Some(made)
+            let created = (pipes.total < MAX_PIPES_PER_THREAD).then(|| PipeFds::new().ok()).flatten()?;
+            pipes.total += 1;
+            Some(created)
         })?;
-        Some(Self { ends: Some(ends), held: 0, is_announced: false })
+        Some(Self { fds: Some(fds), len: 0, is_announced: false })
     }
 
     /// Whether nothing is in it.
     pub(super) fn is_empty(&self) -> bool {
-        self.held == 0
+        self.len == 0
     }
 
     /// Fills an empty pipe with what the source has now. Returns how much that is, 0 at the source's end.
     pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>, from: &Stream, to: &Stream) -> Poll<io::Result<usize>> {
-        let (Stream::Tcp(tcp) | Stream::Dialled(tcp, _), Some(ends)) = (from, &self.ends) else {
+        let (Stream::Tcp(tcp) | Stream::Dialled(tcp, _), Some(fds)) = (from, &self.fds) else {
             return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
         };
         let is_framed = matches!(to, Stream::Guest(guest, _) if matches!(**guest, Channel::Framed(_)));
-        let most = if is_framed { MAX_PAYLOAD } else { SIZE };
-        let pour = || tcp.try_io(Interest::READABLE, || pour(tcp, &ends.write, most));
-        self.held = ready!(poll_io(cx, |cx| tcp.poll_read_ready(cx), pour))?;
+        let max_len = if is_framed { MAX_PAYLOAD } else { PIPE_SIZE };
+        let try_splice = || tcp.try_io(Interest::READABLE, || splice_nonblocking(tcp, &fds.write, max_len));
+        self.len = ready!(poll_io(cx, |cx| tcp.poll_read_ready(cx), try_splice))?;
         self.is_announced = !is_framed;
-        Poll::Ready(Ok(self.held))
+        Poll::Ready(Ok(self.len))
     }
 
     /// Moves bytes from the pipe to the guest. Returns how many.
     pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>, to: &mut Stream) -> Poll<io::Result<usize>> {
-        let (Stream::Guest(guest, _), Some(ends)) = (to, &self.ends) else {
+        let (Stream::Guest(guest, _), Some(fds)) = (to, &self.fds) else {
             return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
         };
         let unix = match &mut **guest {
             Channel::Raw(unix) => &*unix,
             Channel::Framed(framed) => {
                 if !self.is_announced {
-                    ready!(framed.poll_announce(cx, self.held))?;
+                    ready!(framed.poll_announce(cx, self.len))?;
                     self.is_announced = true;
                 }
                 ready!(Pin::new(&mut *framed).poll_flush(cx))?;
                 framed.get_ref()
             }
         };
-        let held = self.held;
-        let pour = || unix.try_write_with(|| pour(&ends.read, unix, held));
-        let drained = ready!(poll_io(cx, |cx| unix.poll_write_ready(cx), pour))?;
+        let len = self.len;
+        let try_splice = || unix.try_write_with(|| splice_nonblocking(&fds.read, unix, len));
+        let drained = ready!(poll_io(cx, |cx| unix.poll_write_ready(cx), try_splice))?;
         if drained == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
-        self.held -= drained;
+        self.len -= drained;
         if let Channel::Framed(framed) = &mut **guest {
-            framed.passed(drained);
+            framed.advance_announced(drained);
         }
         Poll::Ready(Ok(drained))
     }
@@ -130,45 +130,45 @@ impl Pipe {
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        let Some(ends) = self.ends.take() else { return };
+        let Some(fds) = self.fds.take() else { return };
         // Fails only when the thread ends, and its pipes with it.
         let _ = PIPES.try_with(|pipes| {
             let mut pipes = pipes.borrow_mut();
-            if self.held == 0 {
-                pipes.free.push(ends);
+            if self.len == 0 {
+                pipes.free.push(fds);
             } else {
-                pipes.all -= 1;
+                pipes.total -= 1;
             }
         });
     }
 }
 
-impl Ends {
+impl PipeFds {
     /// Fails above the system's soft limit for pipes, where none of this size is given: then the stream is copied.
-    fn make() -> io::Result<Self> {
-        let open = Open::take().ok_or(io::ErrorKind::QuotaExceeded)?;
+    fn new() -> io::Result<Self> {
+        let reservation = PipeReservation::acquire().ok_or(io::ErrorKind::QuotaExceeded)?;
         let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)?;
-        fcntl(&write, FcntlArg::F_SETPIPE_SZ(SIZE as i32))?;
-        Ok(Self { read, write, _open: open })
+        fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE as i32))?;
+        Ok(Self { read, write, _reservation: reservation })
     }
 }
 
-impl Open {
-    fn take() -> Option<Self> {
-        let one_more = |open| (open < *MOST_OF_ALL).then_some(open + 1);
-        OPEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok().map(|_| Self)
+impl PipeReservation {
+    fn acquire() -> Option<Self> {
+        let increment = |open| (open < *MAX_PIPES).then_some(open + 1);
+        OPEN_PIPES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok().map(|_| Self)
     }
 }
 
-impl Drop for Open {
+impl Drop for PipeReservation {
     fn drop(&mut self) {
-        OPEN.fetch_sub(1, Ordering::Relaxed);
+        OPEN_PIPES.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn pour(from: impl AsFd, to: impl AsFd, most: usize) -> io::Result<usize> {
+fn splice_nonblocking(from: impl AsFd, to: impl AsFd, max_len: usize) -> io::Result<usize> {
     let flags = SpliceFFlags::SPLICE_F_MOVE | SpliceFFlags::SPLICE_F_NONBLOCK;
-    Ok(splice(from, None, to, None, most, flags)?)
+    Ok(splice(from, None, to, None, max_len, flags)?)
 }
 
 /// Repeats `io` until it is done or has to wait.
@@ -181,7 +181,7 @@ fn poll_io(
         ready!(ready(cx))?;
         match io() {
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            done => return Poll::Ready(done),
+            result => return Poll::Ready(result),
         }
     }
 }

@@ -18,26 +18,26 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::{Guest, trust, while_wanted};
+use super::{GuestConnection, trust, unless_drained};
 use crate::audit::Record;
-use crate::net::stream::{Prefixed, Stream};
+use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello;
-use crate::protocol::client_hello::Hello;
+use crate::protocol::client_hello::HelloOutcome;
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
 /// Longest time for the ClientHello, and again for the handshake.
-const DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for a place.
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// An app that takes longer for the handshake gives its place to others, and goes on.
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 /// Detail of `limit_connections`: which limit is reached.
-const HANDSHAKES: &str = "handshakes";
+const HANDSHAKE_LIMIT_DETAIL: &str = "handshakes";
 /// Longest time for an app to take an alert.
-const ALERT: Duration = Duration::from_secs(1);
+const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an app may take from the handshake to its first request.
-const FIRST_BYTE: Duration = Duration::from_secs(60);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Protocols that the supervisor speaks inside the app's TLS.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0];
 
@@ -53,7 +53,7 @@ macro_rules! rejected {
 }
 
 /// Why there is nothing to serve.
-struct Refused {
+struct InterceptError {
     reason: Reason,
     detail: &'static str,
     /// The name in the ClientHello, if it is not the tunnel's host.
@@ -62,124 +62,124 @@ struct Refused {
 
 /// Answers the app's TLS in the place of `host`. The stream that it returns holds at least one byte of plaintext.
 /// `None`: the tunnel is over, and `record` says why.
-pub(super) async fn terminate(guest: &Guest, caller: Prefixed, host: &Host, record: &mut Record) -> Option<Prefixed> {
-    record.intercepted();
-    let (first, stream) = caller.into_parts();
-    let refused = match answer(guest, first.to_vec(), stream, host).await {
-        Ok(caller) => return Some(caller),
-        Err(refused) => refused,
+pub(super) async fn terminate(guest: &GuestConnection, client: PrefixedStream, host: &Host, record: &mut Record) -> Option<PrefixedStream> {
+    record.mark_intercepted();
+    let (first, stream) = client.into_parts();
+    let error = match accept_tls(guest, first.to_vec(), stream, host).await {
+        Ok(client) => return Some(client),
+        Err(error) => error,
     };
-    match refused.reason {
+    match error.reason {
         // No denial: the rule allows the tunnel, and the supervisor would have served it.
-        Reason::ClientRejectedCa | Reason::Reset => record.fail(refused.reason),
+        Reason::ClientRejectedCa | Reason::Reset => record.fail(error.reason),
         reason => {
             record.deny(reason);
-            guest.throttle().await;
+            guest.throttle_denial().await;
         }
     }
-    record.detail(refused.detail);
-    record.sni(&refused.sni);
-    record.close(refused.reason);
-    guest.ended(refused.reason);
+    record.set_detail(error.detail);
+    record.set_sni(&error.sni);
+    record.set_close_reason(error.reason);
+    guest.set_close_reason(error.reason);
     None
 }
 
-async fn answer(guest: &Guest, mut first: Vec<u8>, mut stream: Stream, host: &Host) -> Result<Prefixed, Refused> {
-    let late = |_| refused(Reason::HandshakeTimeout);
-    let hello = timeout(DEADLINE, client_hello::hello(&mut stream, &mut first)).await.map_err(late)?;
-    let Ok(place) = timeout(LONGEST_WAIT, guest.endpoint.interception()).await else {
+async fn accept_tls(guest: &GuestConnection, mut first: Vec<u8>, mut stream: Stream, host: &Host) -> Result<PrefixedStream, InterceptError> {
+    let timed_out = |_| failure(Reason::HandshakeTimeout);
+    let hello = timeout(HANDSHAKE_TIMEOUT, client_hello::read_client_hello(&mut stream, &mut first)).await.map_err(timed_out)?;
+    let Ok(permit) = timeout(PERMIT_TIMEOUT, guest.endpoint.acquire_interception()).await else {
         stream.abort().await;
-        return Err(detailed(Reason::LimitConnections, HANDSHAKES));
+        return Err(detailed_failure(Reason::LimitConnections, HANDSHAKE_LIMIT_DETAIL));
     };
-    let mut finishing = std::pin::pin!(timeout(DEADLINE, handshake(guest, hello, first, stream, host)));
-    let finished = timeout(PAUSE, finishing.as_mut()).await;
-    drop(place);
+    let mut handshaking = std::pin::pin!(timeout(HANDSHAKE_TIMEOUT, handshake(guest, hello, first, stream, host)));
+    let finished = timeout(MAX_PERMIT_HOLD, handshaking.as_mut()).await;
+    drop(permit);
     let tls = match finished {
         Ok(tls) => tls,
-        Err(_) => finishing.await,
+        Err(_) => handshaking.await,
     };
-    first_byte(guest, tls.map_err(late)??).await
+    read_first_bytes(guest, tls.map_err(timed_out)??).await
 }
 
 async fn handshake(
-    guest: &Guest,
-    hello: Hello,
+    guest: &GuestConnection,
+    hello: HelloOutcome,
     first: Vec<u8>,
     mut stream: Stream,
     host: &Host,
-) -> Result<Box<TlsStream<Prefixed>>, Refused> {
+) -> Result<Box<TlsStream<PrefixedStream>>, InterceptError> {
     let config = match hello {
-        Hello::Names(Some(name)) if name == host.as_str() => config(guest, host),
+        HelloOutcome::Parsed(Some(name)) if name == host.as_str() => leaf_config(guest, host),
         // The name selects nothing here: the upstream connection is always made to the tunnel's host.
-        Hello::Names(None) => config(guest, host),
-        Hello::Names(Some(sni)) => Err(Refused { sni, ..detailed(Reason::SniMismatch, client_hello::ANOTHER_NAME) }),
-        Hello::Unacceptable(alert) => {
+        HelloOutcome::Parsed(None) => leaf_config(guest, host),
+        HelloOutcome::Parsed(Some(sni)) => Err(InterceptError { sni, ..detailed_failure(Reason::SniMismatch, client_hello::DIFFERENT_SNI) }),
+        HelloOutcome::Rejected(alert) => {
             // The app is refused, whether or not it gets the alert.
-            let telling = async {
+            let send_alert = async {
                 stream.write_all(&alert).await?;
                 stream.flush().await
             };
-            let _ = timeout(ALERT, telling).await;
-            Err(refused(Reason::HandshakeFailed))
+            let _ = timeout(ALERT_TIMEOUT, send_alert).await;
+            Err(failure(Reason::HandshakeFailed))
         }
-        Hello::TooLong => Err(detailed(Reason::SniMismatch, client_hello::TOO_LONG)),
-        Hello::Ended => Err(refused(Reason::Reset)),
+        HelloOutcome::TooLong => Err(detailed_failure(Reason::SniMismatch, client_hello::TOO_LONG)),
+        HelloOutcome::Closed => Err(failure(Reason::Reset)),
     };
     let config = match config {
         Ok(config) => config,
-        Err(refused) => {
+        Err(error) => {
             stream.abort().await;
-            return Err(refused);
+            return Err(error);
         }
     };
-    let stream = Prefixed::new(first.into(), stream);
+    let stream = PrefixedStream::new(first.into(), stream);
     match TlsAcceptor::from(config).accept(stream).into_fallible().await {
         Ok(tls) => Ok(Box::new(tls)),
         Err((error, stream)) => {
             stream.abort().await;
-            Err(Refused::from_handshake(&error))
+            Err(InterceptError::from_handshake(&error))
         }
     }
 }
 
-fn config(guest: &Guest, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, Refused> {
-    let ca = trust::signer(guest, host.as_str()).map_err(|(reason, detail)| detailed(reason, detail))?;
+fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, InterceptError> {
+    let ca = trust::signing_ca(guest, host.as_str()).map_err(|(reason, detail)| detailed_failure(reason, detail))?;
     guest.egress.leaves.config(&ca, host.as_str(), ALPN).map_err(|error| {
         tracing::error!(%error, "a leaf cannot be made");
-        refused(Reason::InterceptNeedsRestart)
+        failure(Reason::InterceptNeedsRestart)
     })
 }
 
 /// Waits for the first plaintext. An app that pins certificates checks ours after the handshake, and closes silently.
-async fn first_byte(guest: &Guest, mut tls: Box<TlsStream<Prefixed>>) -> Result<Prefixed, Refused> {
+async fn read_first_bytes(guest: &GuestConnection, mut tls: Box<TlsStream<PrefixedStream>>) -> Result<PrefixedStream, InterceptError> {
     let mut first = vec![0; 4096];
-    let reading = timeout(FIRST_BYTE, tls.read(&mut first));
-    let silent = match while_wanted(&guest.endpoint, reading).await {
+    let reading = timeout(FIRST_BYTE_TIMEOUT, tls.read(&mut first));
+    let reason = match unless_drained(&guest.endpoint, reading).await {
         Some(Ok(Ok(read @ 1..))) => {
             first.truncate(read);
-            return Ok(Prefixed::new(first.into(), Stream::Intercepted(tls)));
+            return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(tls)));
         }
-        Some(Ok(Ok(_))) => return Err(detailed(Reason::ClientRejectedCa, rejected!("closed without a request"))),
-        Some(Ok(Err(error))) => return Err(Refused::from_handshake(&error)),
+        Some(Ok(Ok(_))) => return Err(detailed_failure(Reason::ClientRejectedCa, rejected!("closed without a request"))),
+        Some(Ok(Err(error))) => return Err(InterceptError::from_handshake(&error)),
         Some(Err(_)) => Reason::IdleTimeout,
         None => Reason::Draining,
     };
     Stream::Intercepted(tls).abort().await;
-    Err(refused(silent))
+    Err(failure(reason))
 }
 
-fn refused(reason: Reason) -> Refused {
-    detailed(reason, "")
+fn failure(reason: Reason) -> InterceptError {
+    detailed_failure(reason, "")
 }
 
-fn detailed(reason: Reason, detail: &'static str) -> Refused {
-    Refused { reason, detail, sni: String::new() }
+fn detailed_failure(reason: Reason, detail: &'static str) -> InterceptError {
+    InterceptError { reason, detail, sni: String::new() }
 }
 
-impl Refused {
+impl InterceptError {
     /// Why the handshake failed with a client that has seen our certificate.
     fn from_handshake(error: &io::Error) -> Self {
-        let rejected = |detail| detailed(Reason::ClientRejectedCa, detail);
+        let rejected = |detail| detailed_failure(Reason::ClientRejectedCa, detail);
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             Some(Error::AlertReceived(alert)) => match alert {
                 AlertDescription::UnknownCA => rejected(rejected!("unknown_ca")),
@@ -188,9 +188,9 @@ impl Refused {
                 AlertDescription::UnsupportedCertificate => rejected(rejected!("unsupported_certificate")),
                 AlertDescription::CertificateExpired => rejected(rejected!("certificate_expired")),
                 AlertDescription::AccessDenied => rejected(rejected!("access_denied")),
-                _ => refused(Reason::HandshakeFailed),
+                _ => failure(Reason::HandshakeFailed),
             },
-            Some(_) => refused(Reason::HandshakeFailed),
+            Some(_) => failure(Reason::HandshakeFailed),
             // The connection itself: nothing was wrong with the TLS before it ended.
             None => rejected(rejected!("closed after our certificate")),
         }

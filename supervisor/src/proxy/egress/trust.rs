@@ -15,42 +15,42 @@ use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-use super::{Egress, Guest};
+use super::{Egress, GuestConnection};
 use crate::conn::Accepted;
-use crate::endpoint::{Endpoint, EndpointSpec, Stage};
-use crate::identity::{IdentityError, PodCa, Told};
+use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
+use crate::identity::{IdentityError, PodCa, TrustSnapshot};
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 
 /// A guest that does not take the answer in time asks again.
-const DEADLINE: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time for a guest to install the CAs that it was sent.
-const INSTALL: Duration = Duration::from_secs(30);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest and longest time between two looks at the clock.
-const LOOK: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
 
 /// Why no CA of ours signs for a name, for the record's detail.
-const NOT_ASKED: &str = "ca_not_asked";
-const NOT_COVERED: &str = "ca_not_covering";
-const NOT_CONFIRMED: &str = "ca_not_installed";
+const CA_NOT_REQUESTED: &str = "ca_not_asked";
+const CA_NOT_COVERING: &str = "ca_not_covering";
+const CA_NOT_INSTALLED: &str = "ca_not_installed";
 
 /// Tells the guest of an endpoint which CAs to trust, for as long as it listens and the endpoint does not drain. Without a policy
 /// that knows the workload nothing is answered: the guest asks again.
 pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: Stream) {
     let (endpoint, spec) = (Arc::clone(&accepted.endpoint), Arc::clone(&accepted.spec));
     let mut stage = endpoint.watch_stage();
-    let mut sent = 0;
-    let end = tokio::select! {
+    let mut bytes_sent = 0;
+    let result = tokio::select! {
         biased;
-        _ = stage.wait_for(|stage| *stage >= Stage::Draining) => Ok(Reason::Draining),
-        end = inform(egress, &endpoint, &spec, &mut stream, &mut sent) => end,
+        _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining) => Ok(Reason::Draining),
+        result = send_updates(egress, &endpoint, &spec, &mut stream, &mut bytes_sent) => result,
     };
-    accepted.record.bytes(0, sent);
-    match end {
+    accepted.record.add_bytes(0, bytes_sent);
+    match result {
         // The connection ends in good order, so the guest asks again and gets the next answer.
-        Ok(how) => {
-            accepted.record.close(how);
-            let _ = tokio::time::timeout(DEADLINE, stream.shutdown()).await;
+        Ok(reason) => {
+            accepted.record.set_close_reason(reason);
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, stream.shutdown()).await;
         }
         Err(reason) => {
             accepted.record.deny(reason);
@@ -60,37 +60,37 @@ pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: S
 }
 
 /// Sends all CAs to trust, and again whenever they change. Returns how the connection ended, or why there is no answer.
-async fn inform(
+async fn send_updates(
     egress: &Egress,
     endpoint: &Endpoint,
     spec: &EndpointSpec,
     stream: &mut Stream,
-    sent: &mut u64,
+    bytes_sent: &mut u64,
 ) -> Result<Reason, Reason> {
-    let mut changes = Changes::watch(egress);
-    let mut told: Option<String> = None;
+    let mut watcher = CaWatcher::new(egress);
+    let mut last_sent: Option<String> = None;
     loop {
-        match trusted(egress, endpoint, spec) {
-            Ok(now) if told.as_deref() != Some(now.pem()) => {
-                let bytes = trust::encode(now.pem()).map_err(|_| Reason::InterceptNeedsRestart)?;
-                *sent += bytes.len() as u64;
-                match tell(stream, &bytes).await {
-                    Ok(true) => endpoint.pod_ca.confirm(&now),
+        match current_cas(egress, endpoint, spec) {
+            Ok(current) if last_sent.as_deref() != Some(current.pem()) => {
+                let bytes = trust::encode(current.pem()).map_err(|_| Reason::InterceptNeedsRestart)?;
+                *bytes_sent += bytes.len() as u64;
+                match send_and_confirm(stream, &bytes).await {
+                    Ok(true) => endpoint.pod_ca.confirm(&current),
                     Ok(false) => {}
-                    Err(end) => return Ok(end),
+                    Err(reason) => return Ok(reason),
                 }
-                told = Some(now.pem().to_owned());
+                last_sent = Some(current.pem().to_owned());
             }
             // Nothing new. Or there is no answer now, and the guest keeps what it was sent before.
             Ok(_) => {}
-            Err(_) if told.is_some() => {}
+            Err(_) if last_sent.is_some() => {}
             Err(reason) => return Err(reason),
         }
-        let mut more = [0];
+        let mut unexpected = [0];
         tokio::select! {
-            () = changes.next(endpoint) => {}
+            () = watcher.changed(endpoint) => {}
             // The guest sends a byte only after it was sent CAs.
-            read = stream.read(&mut more) => {
+            read = stream.read(&mut unexpected) => {
                 return Ok(if matches!(read, Ok(1..)) { Reason::Malformed } else { Reason::Done });
             }
         }
@@ -98,19 +98,19 @@ async fn inform(
 }
 
 /// Sends the CAs and waits until the guest says whether it installed them. `Err`: how the connection ended.
-async fn tell(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Reason> {
+async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Reason> {
     let sending = async {
         stream.write_all(bytes).await?;
         stream.flush().await
     };
-    match tokio::time::timeout(DEADLINE, sending).await {
+    match tokio::time::timeout(WRITE_TIMEOUT, sending).await {
         Ok(Ok(())) => {}
         Ok(Err(_)) => return Err(Reason::Reset),
         Err(_) => return Err(Reason::IdleTimeout),
     }
-    let mut answer = [0];
-    match tokio::time::timeout(INSTALL, stream.read(&mut answer)).await {
-        Ok(Ok(1..)) => match answer {
+    let mut ack = [0];
+    match tokio::time::timeout(INSTALL_TIMEOUT, stream.read(&mut ack)).await {
+        Ok(Ok(1..)) => match ack {
             [INSTALLED] => Ok(true),
             [NOT_INSTALLED] => Ok(false),
             _ => Err(Reason::Malformed),
@@ -121,69 +121,69 @@ async fn tell(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Reason> {
 }
 
 /// What may change the CAs that the guest shall trust.
-struct Changes {
+struct CaWatcher {
     policy: watch::Receiver<u64>,
     pod_cas: watch::Receiver<u64>,
 }
 
-impl Changes {
-    fn watch(egress: &Egress) -> Self {
+impl CaWatcher {
+    fn new(egress: &Egress) -> Self {
         Self { policy: egress.policy.watch(), pod_cas: egress.pod_cas.watch() }
     }
 
     /// Resolves when the CAs may have changed.
-    async fn next(&mut self, endpoint: &Endpoint) {
-        let due = endpoint.pod_ca.next_change().map(|due| due.duration_since(SystemTime::now()).unwrap_or(LOOK.1));
-        let look = due.unwrap_or(LOOK.1).clamp(LOOK.0, LOOK.1);
+    async fn changed(&mut self, endpoint: &Endpoint) {
+        let due = endpoint.pod_ca.next_change().map(|due| due.duration_since(SystemTime::now()).unwrap_or(POLL_INTERVAL_BOUNDS.1));
+        let delay = due.unwrap_or(POLL_INTERVAL_BOUNDS.1).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1);
         tokio::select! {
             // Both live as long as the process.
             _ = self.policy.changed() => {}
             _ = self.pod_cas.changed() => {}
-            () = tokio::time::sleep(look) => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }
 
 /// All CAs that the guest shall trust.
-fn trusted(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Result<Told, Reason> {
+fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Result<TrustSnapshot, Reason> {
     let workload = spec.workload.id.as_str();
     let policy = egress.policy.load().ok_or(Reason::NoPolicy)?;
     if !policy.data().workloads.contains_key(workload) {
         return Err(Reason::NoPolicy);
     }
     renew(egress, endpoint, &policy, workload)?;
-    Ok(endpoint.pod_ca.told(SystemTime::now()))
+    Ok(endpoint.pod_ca.snapshot(SystemTime::now()))
 }
 
 /// The CA that signs for `host` in the pod of this guest, or why there is none.
 ///
 /// A CA that signed itself must be one that the guest was sent. Below a root that the guest trusts, there may be a new
 /// CA at any time: for names that are new in the rules, or after a restart of the supervisor.
-pub(super) fn signer(guest: &Guest, host: &str) -> Result<Arc<PodCa>, (Reason, &'static str)> {
+pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, (Reason, &'static str)> {
     let (cell, egress) = (&guest.endpoint.pod_ca, &guest.egress);
     let found = cell.signer(host, SystemTime::now());
-    if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.is_of_now(&egress.pod_cas)) {
+    if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
         let policy = egress.policy.load().ok_or((Reason::NoPolicy, ""))?;
         renew(egress, &guest.endpoint, &policy, guest.spec.workload.id.as_str()).map_err(|reason| (reason, ""))?;
     }
     let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
-        let why = match cell.next_change() {
-            None => NOT_ASKED,
-            Some(_) if cell.may_cover(host, now) => NOT_CONFIRMED,
-            Some(_) => NOT_COVERED,
+        let detail = match cell.next_change() {
+            None => CA_NOT_REQUESTED,
+            Some(_) if cell.may_cover(host, now) => CA_NOT_INSTALLED,
+            Some(_) => CA_NOT_COVERING,
         };
-        (Reason::InterceptNeedsRestart, why)
+        (Reason::InterceptNeedsRestart, detail)
     })
 }
 
 fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, workload: &str) -> Result<(), Reason> {
-    let names = intercepted(policy, workload);
-    endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| cannot(&error))
+    let names = intercepted_names(policy, workload);
+    endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| log_ca_error(&error))
 }
 
 /// Every name, or `*.` and suffix, for which a rule of `workload` lets the supervisor answer TLS.
-fn intercepted(policy: &Policy, workload: &str) -> BTreeSet<String> {
+fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
     let targets = policy.data().targets.get(workload).into_iter().flat_map(|rules| rules.values().flatten());
     let names = targets.flat_map(|target| match target {
         EgressTarget::Workload { host, aliases, intercept: true, .. } => {
@@ -196,7 +196,7 @@ fn intercepted(policy: &Policy, workload: &str) -> BTreeSet<String> {
     names.filter(|name| name.parse::<std::net::IpAddr>().is_err()).collect()
 }
 
-fn cannot(error: &IdentityError) -> Reason {
+fn log_ca_error(error: &IdentityError) -> Reason {
     tracing::error!(%error, "the CA of a pod cannot be made");
     Reason::InterceptNeedsRestart
 }

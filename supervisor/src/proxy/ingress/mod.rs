@@ -26,17 +26,17 @@ use tokio::net::TcpStream;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
-    Accepted, Caller, Cut, Identified, Live, PeerWatch, Registry, until_closed, until_overdue, until_port_overdue,
+    Accepted, Caller, CloseWatcher, Identified, ConnectionInfo, PeerWatcher, ConnectionRegistry, until_closed, until_close_deadline, until_port_close_deadline,
 };
-use crate::dial::{Dialer, Speaks};
+use crate::dial::{Dialer, UpstreamProtocol};
 use crate::endpoint::port::{OpenPort, PortStage};
-use crate::endpoint::{Endpoint, Stage};
-use crate::jwt::Issuers;
-use crate::limits::memory::Account;
+use crate::endpoint::{Endpoint, EndpointStage};
+use crate::jwt::TokenIssuers;
+use crate::limits::memory::MemoryAccount;
 use crate::net::outbound;
 use crate::net::stream::Stream;
 use crate::policy::active::PolicyCell;
-use crate::proxy::serve::Thread;
+use crate::proxy::serve::WorkerContext;
 use crate::reason::Reason;
 use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
 
@@ -46,122 +46,122 @@ pub struct Ingress {
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
     policy: Arc<PolicyCell>,
-    registry: Arc<Registry>,
-    known_by: KnownBy,
-    tls: tls::Terminator,
+    registry: Arc<ConnectionRegistry>,
+    authn: AuthnContext,
+    tls: tls::TlsTerminator,
 }
 
 /// What identifies callers to the supervisor, and the supervisor to callers.
 #[derive(Clone)]
-pub struct KnownBy {
+pub struct AuthnContext {
     /// Client certificates of `mtls` ports.
     pub verifier: Arc<PeerVerifier>,
     /// Server certificates that `tls` ports may name.
     pub certificates: Arc<Certificates>,
     /// Issuers of bearer tokens on `tls` ports.
-    pub tokens: Arc<Issuers>,
+    pub tokens: Arc<TokenIssuers>,
 }
 
 impl Ingress {
     /// The service for this thread.
     #[must_use]
-    pub fn new(thread: Thread, known_by: KnownBy) -> Self {
-        let Thread { decider, dialer, audit, policy, registry } = thread;
-        let tls = tls::Terminator::new(Arc::clone(&known_by.verifier), Arc::clone(&known_by.certificates));
-        Self { decider, dialer, audit, policy, registry, known_by, tls }
+    pub fn new(worker: WorkerContext, authn: AuthnContext) -> Self {
+        let WorkerContext { decider, dialer, audit, policy, registry } = worker;
+        let tls = tls::TlsTerminator::new(Arc::clone(&authn.verifier), Arc::clone(&authn.certificates));
+        Self { decider, dialer, audit, policy, registry, authn, tls }
     }
 
     /// What ends a connection before its two sides do.
-    fn watch(&self, conn: &Identified, port: &OpenPort) -> Cut {
-        let verifier = &self.known_by.verifier;
-        let peer = conn.who.identity.clone().map(|identity| PeerWatch::new(identity, Arc::clone(verifier)));
-        Cut::watch(&conn.endpoint, &self.policy).of_port(port).of_peer(peer)
+    fn close_watcher(&self, conn: &Identified, port: &OpenPort) -> CloseWatcher {
+        let verifier = &self.authn.verifier;
+        let peer = conn.caller.identity.clone().map(|identity| PeerWatcher::new(identity, Arc::clone(verifier)));
+        CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer)
     }
 
     /// Serves one connection, from accept to close. Steps that do not watch the endpoint themselves (a dial) end with
     /// it, or with the port, as well.
-    pub async fn serve(self: Rc<Self>, endpoint: Arc<Endpoint>, port: OpenPort, tcp: TcpStream, from: SocketAddr) {
-        let taken = port.clone();
+    pub async fn serve(self: Rc<Self>, endpoint: Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+        let watched_port = port.clone();
         tokio::select! {
             biased;
-            () = self.admit(&endpoint, port, tcp, from) => {}
-            () = until_overdue(&endpoint) => {}
-            () = until_port_overdue(&taken) => {}
+            () = self.admit(&endpoint, port, tcp, peer_addr) => {}
+            () = until_close_deadline(&endpoint) => {}
+            () = until_port_close_deadline(&watched_port) => {}
         }
     }
 
     /// Carries a connection once it has its place. Its memory counts from then on, and is taken then: one that waits holds
     /// next to nothing, however many do.
-    async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: OpenPort, tcp: TcpStream, from: SocketAddr) {
-        let Some(accepted) = Accepted::new(endpoint, &self.audit, Direction::Ingress, from).await else {
+    async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+        let Some(accepted) = Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr).await else {
             return Stream::Tcp(tcp).abort().await;
         };
-        let held = Account::open(&endpoint.memory, Some(from.ip()));
-        held.run(Box::pin(self.carry(accepted, port, tcp, from))).await;
+        let account = MemoryAccount::open(&endpoint.memory, Some(peer_addr.ip()));
+        account.run(Box::pin(self.serve_admitted(accepted, port, tcp, peer_addr))).await;
     }
 
-    async fn carry(self: Rc<Self>, mut accepted: Accepted, open: OpenPort, tcp: TcpStream, from: SocketAddr) {
-        let (port, endpoint) = (&open.spec, Arc::clone(&accepted.endpoint));
-        accepted.record.dest(port.name.as_str(), port.port);
-        let is_over = endpoint.stage() == Stage::Closed || open.stage() == PortStage::Closed;
-        if endpoint.stage() < Stage::Serving || is_over {
+    async fn serve_admitted(self: Rc<Self>, mut accepted: Accepted, open_port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+        let (port, endpoint) = (&open_port.spec, Arc::clone(&accepted.endpoint));
+        accepted.record.set_dest(port.name.as_str(), port.port);
+        let is_closed = endpoint.stage() == EndpointStage::Closed || open_port.stage() == PortStage::Closed;
+        if endpoint.stage() < EndpointStage::Serving || is_closed {
             accepted.record.deny(Reason::EndpointNotReady);
             return Stream::Tcp(tcp).abort().await;
         }
         // Options that only tune: a socket on which they fail is dead and shows it at once.
-        let _ = outbound::tune(&tcp);
-        let (stream, identity) = if port.mode.terms().tls {
-            let accepting = self.tls.accept(&endpoint, port, tcp, from, &mut accepted.record);
-            let accepted_tls = tokio::select! {
+        let _ = outbound::set_socket_options(&tcp);
+        let (stream, identity) = if port.mode.properties().tls {
+            let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
+            let handshake_result = tokio::select! {
                 biased;
-                done = accepting => done,
+                result = handshake => result,
                 () = until_closed(&endpoint) => {
                     accepted.record.deny(Reason::Draining);
                     None
                 }
-                () = open.until(PortStage::Closed) => {
+                () = open_port.wait_for(PortStage::Closed) => {
                     accepted.record.deny(Reason::Draining);
                     None
                 }
             };
-            match accepted_tls {
-                Some(done) => done,
+            match handshake_result {
+                Some(result) => result,
                 None => return,
             }
         } else {
             (Stream::Tcp(tcp), None)
         };
-        let conn = accepted.identified(Caller { identity, addr: Some(from) });
-        self.decide_connection(conn, open, stream, from).await;
+        let conn = accepted.identify(Caller { identity, addr: Some(peer_addr) });
+        self.authorize_and_proxy(conn, open_port, stream, peer_addr).await;
     }
 
-    async fn decide_connection(&self, mut conn: Identified, open: OpenPort, stream: Stream, from: SocketAddr) {
-        let port = &open.spec;
-        let peer = policy_peer(&conn.who);
+    async fn authorize_and_proxy(&self, mut conn: Identified, open_port: OpenPort, stream: Stream, peer_addr: SocketAddr) {
+        let port = &open_port.spec;
+        let peer = policy_peer(&conn.caller);
         let input =
-            Input::ingress_connect(conn.spec.workload.id.as_str(), port.name.as_str(), &peer, from.ip().to_canonical());
+            Input::ingress_connect(conn.spec.workload.id.as_str(), port.name.as_str(), &peer, peer_addr.ip().to_canonical());
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
             Err(_) => return stream.abort().await,
         };
-        let _listed = self.registry.enter(Live {
+        let _registration = self.registry.register(ConnectionInfo {
             decision_id: conn.record.decision_id().to_owned(),
             direction: Direction::Ingress,
             workload: conn.spec.workload.id.to_string(),
-            peer: conn.who.identity.as_ref().map_or_else(|| from.to_string(), PeerIdentity::label),
-            what: port.name.to_string(),
-            since: std::time::Instant::now(),
+            peer: conn.caller.identity.as_ref().map_or_else(|| peer_addr.to_string(), PeerIdentity::label),
+            target: port.name.to_string(),
+            opened_at: std::time::Instant::now(),
         });
         match port.protocol {
-            Protocol::Tcp => tcp::carry(self, conn, &open, permit, stream, from).await,
-            Protocol::Http => http::serve(self, conn, &open, permit, stream, Speaks::Http1).await,
-            Protocol::Grpc => http::serve(self, conn, &open, permit, stream, Speaks::Http2).await,
+            Protocol::Tcp => tcp::proxy(self, conn, &open_port, permit, stream, peer_addr).await,
+            Protocol::Http => http::serve(self, conn, &open_port, permit, stream, UpstreamProtocol::Http1).await,
+            Protocol::Grpc => http::serve(self, conn, &open_port, permit, stream, UpstreamProtocol::Http2).await,
         }
     }
 }
 
-fn policy_peer(who: &Caller) -> Peer {
-    let Some(identity) = &who.identity else { return Peer::Anonymous };
+fn policy_peer(caller: &Caller) -> Peer {
+    let Some(identity) = &caller.identity else { return Peer::Anonymous };
     match (&identity.ca, &identity.spiffe_id, &identity.names) {
         (Some(ca), id, Some(names)) => Peer::Named {
             ca: ca.as_str().into(),
@@ -170,7 +170,7 @@ fn policy_peer(who: &Caller) -> Peer {
             cn: names.cn.as_deref().map(Into::into),
         },
         (Some(ca), Some(id), None) => Peer::External { ca: ca.as_str().into(), id: id.clone() },
-        (None, Some(id), _) => Peer::Own(id.clone()),
+        (None, Some(id), _) => Peer::Local(id.clone()),
         // Cannot happen: `identify` gives no such identity. No rule would fit it either.
         (_, None, _) => Peer::Anonymous,
     }

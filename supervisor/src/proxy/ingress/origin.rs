@@ -8,10 +8,10 @@ use nova_model::{ProxyPeer, TrustedProxy};
 use crate::conn::Caller;
 use crate::protocol::headers::XFF;
 
-const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// What the app is told about the origin of one connection's requests.
-pub(super) struct Origin {
+pub(super) struct ForwardedHeaders {
     /// The address of the connection.
     address: HeaderValue,
     /// The same as an element of `Forwarded` (RFC 7239).
@@ -19,20 +19,20 @@ pub(super) struct Origin {
     /// Whether the caller speaks TLS, as apps that build links or redirect must know.
     scheme: HeaderValue,
     /// Headers that the caller may set, because the port trusts it.
-    vouched: Vec<HeaderName>,
+    trusted_headers: Vec<HeaderName>,
 }
 
-impl Origin {
+impl ForwardedHeaders {
     /// The origin of a caller on a port that trusts `proxies`.
-    pub(super) fn of(who: &Caller, is_tls: bool, proxies: &[TrustedProxy]) -> Self {
-        let ip = who.addr.map(|addr| addr.ip().to_canonical());
-        let identity = who.identity.as_ref().filter(|peer| peer.ca.is_none()).and_then(|peer| peer.spiffe_id.as_ref());
-        let is_this = |proxy: &&TrustedProxy| match &proxy.from {
+    pub(super) fn new(caller: &Caller, is_tls: bool, proxies: &[TrustedProxy]) -> Self {
+        let ip = caller.addr.map(|addr| addr.ip().to_canonical());
+        let identity = caller.identity.as_ref().filter(|peer| peer.ca.is_none()).and_then(|peer| peer.spiffe_id.as_ref());
+        let matches_caller = |proxy: &&TrustedProxy| match &proxy.from {
             ProxyPeer::Range(range) => ip.is_some_and(|ip| range.contains(&ip)),
             ProxyPeer::Identity(id) => identity == Some(id),
         };
-        let named = proxies.iter().filter(is_this).flat_map(|proxy| &proxy.headers);
-        let vouched = named.filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok()).collect();
+        let names = proxies.iter().filter(matches_caller).flat_map(|proxy| &proxy.headers);
+        let trusted_headers = names.filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok()).collect();
         let value = |text: String| HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static("unknown"));
         let element = match ip {
             Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
@@ -44,68 +44,68 @@ impl Origin {
             address: value(ip.map(|ip| ip.to_string()).unwrap_or_default()),
             element: value(element),
             scheme,
-            vouched,
+            trusted_headers,
         }
     }
 
     /// Headers that the caller may set.
-    pub(super) fn vouched(&self) -> &[HeaderName] {
-        &self.vouched
+    pub(super) fn trusted_headers(&self) -> &[HeaderName] {
+        &self.trusted_headers
     }
 
     /// Adds the caller's address, behind what a trusted proxy has said. Call it after the headers were cleaned.
-    pub(super) fn say(&self, headers: &mut HeaderMap) {
-        add(headers, &XFF, &self.address);
+    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+        append_to_list(headers, &XFF, &self.address);
         // What a trusted proxy says here is about its own caller, so it stays.
-        headers.entry(PROTO).or_insert_with(|| self.scheme.clone());
+        headers.entry(X_FORWARDED_PROTO).or_insert_with(|| self.scheme.clone());
         if headers.contains_key(header::FORWARDED) {
-            add(headers, &header::FORWARDED, &self.element);
+            append_to_list(headers, &header::FORWARDED, &self.element);
         }
     }
 }
 
 /// Puts `last` at the end of a list that may stand in several fields, and leaves one.
-fn add(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue) {
-    let mut said = headers.get_all(name).iter().filter(|value| !value.is_empty()).peekable();
-    if said.peek().is_none() {
+fn append_to_list(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue) {
+    let mut existing = headers.get_all(name).iter().filter(|value| !value.is_empty()).peekable();
+    if existing.peek().is_none() {
         headers.insert(name, last.clone());
         return;
     }
-    let mut all = Vec::new();
-    for value in said {
-        all.extend_from_slice(value.as_bytes());
-        all.extend_from_slice(b", ");
+    let mut joined = Vec::new();
+    for value in existing {
+        joined.extend_from_slice(value.as_bytes());
+        joined.extend_from_slice(b", ");
     }
-    all.extend_from_slice(last.as_bytes());
+    joined.extend_from_slice(last.as_bytes());
     // Parts of valid values make a valid value.
-    headers.insert(name, HeaderValue::from_bytes(&all).unwrap_or(last.clone()));
+    headers.insert(name, HeaderValue::from_bytes(&joined).unwrap_or(last.clone()));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::headers::strip_request_headers_but;
+    use crate::protocol::headers::strip_request_headers_except;
 
-    fn told(from: &str, fields: &[(&'static str, &'static str)]) -> Vec<String> {
+    fn forward(peer_ip: &str, fields: &[(&'static str, &'static str)]) -> Vec<String> {
         let proxies = [
             TrustedProxy::new("10.0.8.0/24", []).expect("a range"),
             TrustedProxy::new("2001:db8::/32", ["forwarded", "x-forwarded-for", "x-real-ip"]).expect("a range"),
         ];
-        let addr = Some(std::net::SocketAddr::new(from.parse().expect("an address"), 1));
-        let origin = Origin::of(&Caller { identity: None, addr }, false, &proxies);
+        let addr = Some(std::net::SocketAddr::new(peer_ip.parse().expect("an address"), 1));
+        let origin = ForwardedHeaders::new(&Caller { identity: None, addr }, false, &proxies);
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        strip_request_headers_but(&mut headers, origin.vouched());
-        origin.say(&mut headers);
-        let mut told: Vec<_> =
+        strip_request_headers_except(&mut headers, origin.trusted_headers());
+        origin.apply(&mut headers);
+        let mut lines: Vec<_> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().expect("text"))).collect();
-        told.sort();
-        told
+        lines.sort();
+        lines
     }
 
-    const SAID: [(&str, &str); 6] = [
+    const CLIENT_HEADERS: [(&str, &str); 6] = [
         ("x-forwarded-for", "203.0.113.9"),
         ("x-forwarded-for", "198.51.100.2, 198.51.100.3"),
         ("x_forwarded_for", "1.1.1.1"),
@@ -115,19 +115,19 @@ mod tests {
     ];
 
     #[test]
-    fn only_a_trusted_proxy_says_for_whom_it_calls_and_its_own_address_comes_last() {
-        assert_eq!(told("10.0.9.1", &SAID), ["x-forwarded-for: 10.0.9.1", "x-forwarded-proto: http"]);
+    fn keeps_only_trusted_proxy_headers() {
+        assert_eq!(forward("10.0.9.1", &CLIENT_HEADERS), ["x-forwarded-for: 10.0.9.1", "x-forwarded-proto: http"]);
         let list = "x-forwarded-for: 203.0.113.9, 198.51.100.2, 198.51.100.3";
-        assert_eq!(told("10.0.8.1", &SAID), [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]);
-        let passed_on = [("connection", "close, X-Forwarded-For"), ("x-forwarded-for", "203.0.113.9")];
+        assert_eq!(forward("10.0.8.1", &CLIENT_HEADERS), [format!("{list}, 10.0.8.1"), "x-forwarded-proto: https".to_owned()]);
+        let hop_by_hop = [("connection", "close, X-Forwarded-For"), ("x-forwarded-for", "203.0.113.9")];
         assert_eq!(
-            told("10.0.8.1", &passed_on),
+            forward("10.0.8.1", &hop_by_hop),
             ["x-forwarded-for: 203.0.113.9, 10.0.8.1", "x-forwarded-proto: http"],
             "whoever calls the proxy cannot have it taken away"
         );
-        assert_eq!(told("::ffff:10.0.8.1", &[]), ["x-forwarded-for: 10.0.8.1", "x-forwarded-proto: http"]);
+        assert_eq!(forward("::ffff:10.0.8.1", &[]), ["x-forwarded-for: 10.0.8.1", "x-forwarded-proto: http"]);
         assert_eq!(
-            told("2001:db8::1", &SAID),
+            forward("2001:db8::1", &CLIENT_HEADERS),
             [
                 "forwarded: for=203.0.113.9, for=\"[2001:db8::1]\"".to_owned(),
                 format!("{list}, 2001:db8::1"),

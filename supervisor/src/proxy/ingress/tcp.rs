@@ -10,78 +10,78 @@ use tokio::io::AsyncWriteExt;
 use super::Ingress;
 use crate::authz::{Permit, until_revoked};
 use crate::conn::{Caller, Identified};
-use crate::endpoint::bandwidth::Pace;
+use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::port::OpenPort;
 use crate::identity::common_name;
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::proxy_v2;
 use crate::proxy::copy;
-use crate::proxy::copy::Bounds;
+use crate::proxy::copy::CopyLimits;
 use crate::reason::Reason;
 
 /// A header is a few hundred bytes at the front of an empty connection: a guest that does not take them is stuck.
-const HEADER_DEADLINE: Duration = Duration::from_secs(5);
+const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Decides the stream as opaque, dials the app and copies until one side ends.
-pub(super) async fn carry(
+pub(super) async fn proxy(
     ingress: &Ingress,
     mut conn: Identified,
     port: &OpenPort,
-    connect: Permit,
+    connect_permit: Permit,
     stream: Stream,
-    from: SocketAddr,
+    peer_addr: SocketAddr,
 ) {
-    ingress.audit.turn(&conn.spec, conn.who.addr).await;
-    let input = connect.input().opaque();
+    ingress.audit.throttle(&conn.spec, conn.caller.addr).await;
+    let input = connect_permit.input().opaque();
     let Ok(permit) = ingress.decider.decide(input, &mut conn.record) else {
         return stream.abort().await;
     };
-    conn.record.serves();
-    let mut cut = ingress.watch(&conn, port);
-    let (mut guest, link) = match ingress.dialer.guest(&permit, &conn.endpoint, &conn.spec, Some(from)).await {
+    conn.record.mark_served();
+    let mut close_watcher = ingress.close_watcher(&conn, port);
+    let (mut guest, link) = match ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, Some(peer_addr)).await {
         Ok(opened) => opened,
-        Err(failure) => {
-            conn.record.fail(failure.reason);
-            conn.record.detail(failure.detail);
+        Err(error) => {
+            conn.record.fail(error.reason);
+            conn.record.set_detail(error.detail);
             return stream.abort().await;
         }
     };
     if port.spec.proxy_v2
-        && let Err(reason) = introduce(&mut guest, &stream, from, &conn.who).await
+        && let Err(reason) = send_proxy_header(&mut guest, &stream, peer_addr, &conn.caller).await
     {
         conn.record.fail(reason);
         return stream.abort().await;
     }
-    let mut record = conn.record.sent();
+    let mut record = conn.record.into_sent();
     record.write_open();
-    let ended = until_revoked(&mut cut, &ingress.decider, &permit);
-    let bounds = Bounds {
-        up: Pace::new(&conn.endpoint, Flow::ToGuest),
-        down: Pace::new(&conn.endpoint, Flow::FromGuest),
-        idle: conn.spec.limits.stream_idle,
+    let revoked = until_revoked(&mut close_watcher, &ingress.decider, &permit);
+    let bounds = CopyLimits {
+        up: BandwidthLimiter::new(&conn.endpoint, Flow::ToGuest),
+        down: BandwidthLimiter::new(&conn.endpoint, Flow::FromGuest),
+        idle: conn.spec.limits.stream_idle_timeout,
     };
-    let outcome = copy::both_ways(stream.into(), Stream::Guest(Box::new(guest), link).into(), bounds, ended).await;
-    record.bytes(outcome.from_caller, outcome.to_caller);
-    record.close(outcome.close);
+    let outcome = copy::copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), bounds, revoked).await;
+    record.add_bytes(outcome.from_caller, outcome.to_caller);
+    record.set_close_reason(outcome.close);
 }
 
 /// Tells the app who calls, before the first byte of either side.
-async fn introduce(guest: &mut GuestStream, caller: &Stream, from: SocketAddr, who: &Caller) -> Result<(), Reason> {
-    let header = header(caller, from, who).map_err(|error| {
-        tracing::warn!(%from, %error, "the app cannot be told who calls");
+async fn send_proxy_header(guest: &mut GuestStream, client: &Stream, peer_addr: SocketAddr, caller: &Caller) -> Result<(), Reason> {
+    let header = build_proxy_header(client, peer_addr, caller).map_err(|error| {
+        tracing::warn!(%peer_addr, %error, "the app cannot be told who calls");
         Reason::Unsupported
     })?;
-    let writing = async {
+    let write = async {
         guest.write_all(&header).await?;
         guest.flush().await
     };
-    let written = tokio::time::timeout(HEADER_DEADLINE, writing).await;
-    written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|_| Reason::GuestUnreachable)
+    let result = tokio::time::timeout(PROXY_HEADER_TIMEOUT, write).await;
+    result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|_| Reason::GuestUnreachable)
 }
 
-fn header(caller: &Stream, from: SocketAddr, who: &Caller) -> io::Result<Vec<u8>> {
-    let (tcp, session) = match caller {
+fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -> io::Result<Vec<u8>> {
+    let (tcp, session) = match client {
         Stream::Tcp(tcp) => (tcp, None),
         Stream::TlsServer(tls) => {
             let (tcp, session) = tls.get_ref();
@@ -93,7 +93,7 @@ fn header(caller: &Stream, from: SocketAddr, who: &Caller) -> io::Result<Vec<u8>
     };
     let certificate = session.and_then(|session| session.peer_certificates()?.first());
     let common_name = certificate.and_then(common_name).unwrap_or_default();
-    let tls = session.map(|session| proxy_v2::Tls {
+    let tls = session.map(|session| proxy_v2::TlsInfo {
         version: if session.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_2) {
             "TLS 1.2"
         } else {
@@ -103,7 +103,7 @@ fn header(caller: &Stream, from: SocketAddr, who: &Caller) -> io::Result<Vec<u8>
         server_name: session.server_name().unwrap_or_default(),
         certificate: certificate.map(AsRef::as_ref),
         common_name: &common_name,
-        spiffe_id: who.identity.as_ref().and_then(|peer| peer.spiffe_id.as_ref()).map(|id| id.as_str()),
+        spiffe_id: caller.identity.as_ref().and_then(|peer| peer.spiffe_id.as_ref()).map(|id| id.as_str()),
     });
-    proxy_v2::header(from, tcp.local_addr()?, tls.as_ref()).map_err(io::Error::other)
+    proxy_v2::encode_header(peer_addr, tcp.local_addr()?, tls.as_ref()).map_err(io::Error::other)
 }

@@ -24,40 +24,40 @@ use crate::endpoint::Endpoint;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::{
-    ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, Certificates, Clients, HandshakeFailure, PeerIdentity, PeerVerifier,
-    SvidCell, Versions, peer_identity, port_config, quickack,
+    ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, Certificates, ClientAuth, HandshakeError, PeerIdentity, PeerVerifier,
+    SvidCell, TlsVersions, peer_identity, port_config, quickack,
 };
 
 /// A caller that has not sent a whole ClientHello by then is gone.
-const HELLO_DEADLINE: Duration = Duration::from_secs(10);
+const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a ClientHello may wait for its turn.
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// From its turn to the end of the handshake.
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client that takes longer for the handshake gives its place to others, and goes on.
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 
 /// The place of a silent caller was needed for another one.
-const SILENT: &str = "silent";
+const DETAIL_SILENT: &str = "silent";
 /// The ClientHello waited too long for its turn.
-const HANDSHAKES: &str = "handshakes";
+const DETAIL_HANDSHAKES: &str = "handshakes";
 
 /// Why there is no TLS.
-enum Refused {
-    Failed(HandshakeFailure),
+enum TlsAcceptError {
+    Failed(HandshakeError),
     /// Which limit is reached.
     Limit(&'static str),
 }
 
-impl From<HandshakeFailure> for Refused {
-    fn from(failure: HandshakeFailure) -> Self {
+impl From<HandshakeError> for TlsAcceptError {
+    fn from(failure: HandshakeError) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl From<io::Error> for Refused {
+impl From<io::Error> for TlsAcceptError {
     fn from(error: io::Error) -> Self {
-        Self::Failed(HandshakeFailure::from_io(&error))
+        Self::Failed(HandshakeError::from_io(&error))
     }
 }
 
@@ -67,7 +67,7 @@ struct ConfigKey {
     endpoint: usize,
     certificate: Option<String>,
     mutual: bool,
-    versions: Versions,
+    versions: TlsVersions,
     http: bool,
 }
 
@@ -75,13 +75,13 @@ struct ConfigKey {
 type EndpointConfig = (Weak<Endpoint>, Arc<ServerConfig>);
 
 /// Server configurations of one thread, made once per endpoint and kind of port.
-pub(super) struct Terminator {
+pub(super) struct TlsTerminator {
     verifier: Arc<PeerVerifier>,
     certificates: Arc<Certificates>,
     configs: RefCell<HashMap<ConfigKey, EndpointConfig>>,
 }
 
-impl Terminator {
+impl TlsTerminator {
     pub(super) fn new(verifier: Arc<PeerVerifier>, certificates: Arc<Certificates>) -> Self {
         Self { verifier, certificates, configs: RefCell::default() }
     }
@@ -92,7 +92,7 @@ impl Terminator {
         endpoint: &Arc<Endpoint>,
         port: &Port,
         tcp: TcpStream,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
         record: &mut Record,
     ) -> Option<(Stream, Option<PeerIdentity>)> {
         let config = match self.config(endpoint, port) {
@@ -104,16 +104,16 @@ impl Terminator {
             }
         };
         // Boxed so that the state of the handshake is not part of the connection's future for the rest of its life.
-        match Box::pin(self.handshake(endpoint, config, port.mode.terms().client_certificate, tcp, from.ip())).await {
-            Ok(done) => Some(done),
-            Err(Refused::Failed(failure)) => {
+        match Box::pin(self.handshake(endpoint, config, port.mode.properties().client_certificate, tcp, peer_addr.ip())).await {
+            Ok(accepted) => Some(accepted),
+            Err(TlsAcceptError::Failed(failure)) => {
                 record.deny(failure.reason());
-                record.detail(failure.as_str());
+                record.set_detail(failure.as_str());
                 None
             }
-            Err(Refused::Limit(which)) => {
+            Err(TlsAcceptError::Limit(detail)) => {
                 record.deny(Reason::LimitConnections);
-                record.detail(which);
+                record.set_detail(detail);
                 None
             }
         }
@@ -126,19 +126,19 @@ impl Terminator {
         mutual: bool,
         tcp: TcpStream,
         source: IpAddr,
-    ) -> Result<(Stream, Option<PeerIdentity>), Refused> {
-        let hello = hello(endpoint, tcp, source).await?;
-        let Ok(place) = timeout(LONGEST_WAIT, endpoint.handshake(source)).await else {
+    ) -> Result<(Stream, Option<PeerIdentity>), TlsAcceptError> {
+        let hello = read_client_hello(endpoint, tcp, source).await?;
+        let Ok(permit) = timeout(HANDSHAKE_QUEUE_TIMEOUT, endpoint.acquire_handshake(source)).await else {
             Stream::Tcp(hello.io).abort().await;
-            return Err(Refused::Limit(HANDSHAKES));
+            return Err(TlsAcceptError::Limit(DETAIL_HANDSHAKES));
         };
-        let config = agreeing(config, &hello.client_hello());
-        let mut finishing = hello.into_stream(config);
-        let tls = match timeout(PAUSE, &mut finishing).await {
-            Ok(done) => done?,
+        let config = select_alpn(config, &hello.client_hello());
+        let mut handshake = hello.into_stream(config);
+        let tls = match timeout(MAX_PERMIT_HOLD, &mut handshake).await {
+            Ok(result) => result?,
             Err(_) => {
-                drop(place);
-                unless_needed(endpoint, source, HANDSHAKE_DEADLINE - PAUSE, finishing).await?
+                drop(permit);
+                run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
             }
         };
         // Without it a client that uses Nagle waits 40 ms for our acknowledgement: we send no ticket that would carry it.
@@ -148,11 +148,11 @@ impl Terminator {
     }
 
     fn config(&self, endpoint: &Arc<Endpoint>, port: &Port) -> Result<Arc<ServerConfig>, rustls::Error> {
-        let versions = if port.tls.tls12 { Versions::Tls12Too } else { Versions::Tls13 };
+        let versions = if port.tls.tls12 { TlsVersions::Tls12And13 } else { TlsVersions::Tls13 };
         let key = ConfigKey {
             endpoint: Arc::as_ptr(endpoint) as usize,
             certificate: port.tls.certificate.clone(),
-            mutual: port.mode.terms().client_certificate,
+            mutual: port.mode.properties().client_certificate,
             versions,
             http: port.protocol != Protocol::Tcp,
         };
@@ -162,13 +162,13 @@ impl Terminator {
             return Ok(Arc::clone(config));
         }
         let alpn: &[&[u8]] = if key.http { &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0] } else { &[] };
-        let clients = if key.mutual { Clients::Verified(Arc::clone(&self.verifier)) } else { Clients::Anonymous };
+        let client_auth = if key.mutual { ClientAuth::Required(Arc::clone(&self.verifier)) } else { ClientAuth::Anonymous };
         let config = match &key.certificate {
-            None => port_config(Arc::<SvidCell>::clone(&endpoint.svid), clients, versions, alpn)?,
+            None => port_config(Arc::<SvidCell>::clone(&endpoint.svid), client_auth, versions, alpn)?,
             Some(name) => {
                 let missing = || rustls::Error::General(format!("[[certificates]] has none named {name:?}"));
                 let cell = Arc::clone(self.certificates.get(name).ok_or_else(missing)?);
-                port_config(cell, clients, versions, alpn)?
+                port_config(cell, client_auth, versions, alpn)?
             }
         };
         configs.retain(|_, (endpoint, _)| endpoint.strong_count() > 0);
@@ -179,40 +179,40 @@ impl Terminator {
 
 /// Chooses the ALPN on a `tcp` port, whose protocol the supervisor does not speak: the client's first offer, since some
 /// clients give up when none is agreed on. A client that also offers HTTP/1.1 gets that, as from a server without ALPN.
-fn agreeing(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
     let Some(mut offers) = hello.alpn().filter(|_| config.alpn_protocols.is_empty()) else { return config };
     let Some(first) = offers.next() else { return config };
-    let agreed = if offers.any(|offer| offer == ALPN_HTTP1) { ALPN_HTTP1 } else { first };
+    let selected = if offers.any(|offer| offer == ALPN_HTTP1) { ALPN_HTTP1 } else { first };
     let mut config = ServerConfig::clone(&config);
-    config.alpn_protocols = vec![agreed.to_vec()];
+    config.alpn_protocols = vec![selected.to_vec()];
     Arc::new(config)
 }
 
 /// Waits for a whole ClientHello.
-async fn hello(endpoint: &Endpoint, tcp: TcpStream, source: IpAddr) -> Result<StartHandshake<TcpStream>, Refused> {
-    let reading = async {
+async fn read_client_hello(endpoint: &Endpoint, tcp: TcpStream, source: IpAddr) -> Result<StartHandshake<TcpStream>, TlsAcceptError> {
+    let read = async {
         // No memory is taken for a caller that sends nothing.
         tcp.readable().await?;
         LazyConfigAcceptor::new(Acceptor::default(), tcp).await
     };
-    unless_needed(endpoint, source, HELLO_DEADLINE, reading).await
+    run_evictable(endpoint, source, CLIENT_HELLO_TIMEOUT, read).await
 }
 
 /// Waits for a caller until its time is over, or its place is needed for another caller.
-async fn unless_needed<T>(
+async fn run_evictable<T>(
     endpoint: &Endpoint,
     source: IpAddr,
-    deadline: Duration,
+    time_limit: Duration,
     step: impl Future<Output = io::Result<T>>,
-) -> Result<T, Refused> {
-    let mut eviction = endpoint.evictable(Some(source));
+) -> Result<T, TlsAcceptError> {
+    let mut eviction = endpoint.register_evictable(Some(source));
     tokio::select! {
         biased;
-        done = timeout(deadline, step) => match done {
-            Ok(done) => Ok(done?),
-            Err(_) => Err(HandshakeFailure::Timeout.into()),
+        result = timeout(time_limit, step) => match result {
+            Ok(value) => Ok(value?),
+            Err(_) => Err(HandshakeError::Timeout.into()),
         },
-        () = eviction.asked() => Err(Refused::Limit(SILENT)),
+        () = eviction.evicted() => Err(TlsAcceptError::Limit(DETAIL_SILENT)),
     }
 }
 
@@ -241,22 +241,22 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_is_gone_leaves_no_configuration_on_any_thread() {
+    fn evicts_configs_of_removed_endpoint() {
         let trust = TrustBundles::new(TrustDomain::new("nova.test").expect("a domain"), Arc::default());
         let verifier = PeerVerifier::new(Arc::new(TrustCell::from_pointee(trust)));
-        let threads = [(); 2].map(|()| Terminator::new(Arc::clone(&verifier), Arc::default()));
+        let terminators = [(); 2].map(|()| TlsTerminator::new(Arc::clone(&verifier), Arc::default()));
         let serve = |endpoint: &Arc<Endpoint>| {
-            for (thread, mode) in threads.iter().flat_map(|thread| [(thread, Mode::Mtls), (thread, Mode::Tls)]) {
-                let first = thread.config(endpoint, &port(mode)).expect("a configuration");
-                assert!(Arc::ptr_eq(&first, &thread.config(endpoint, &port(mode)).expect("a configuration")));
+            for (terminator, mode) in terminators.iter().flat_map(|terminator| [(terminator, Mode::Mtls), (terminator, Mode::Tls)]) {
+                let first = terminator.config(endpoint, &port(mode)).expect("a configuration");
+                assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port(mode)).expect("a configuration")));
             }
         };
-        let gone = endpoint("a", "10.0.0.1", 3);
-        serve(&gone);
-        let cell = Arc::downgrade(&gone.svid);
-        drop(gone);
+        let removed = endpoint("a", "10.0.0.1", 3);
+        serve(&removed);
+        let cell = Arc::downgrade(&removed.svid);
+        drop(removed);
         serve(&endpoint("b", "10.0.0.2", 4));
         assert_eq!(cell.strong_count(), 0);
-        assert!(threads.iter().all(|thread| thread.configs.borrow().len() == 2));
+        assert!(terminators.iter().all(|terminator| terminator.configs.borrow().len() == 2));
     }
 }

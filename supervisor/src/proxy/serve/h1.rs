@@ -11,184 +11,184 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 
-use super::farewell::{Farewell, until_silent};
-use super::unserved::Arrived;
-use super::{Call, End, NoAnswer, Side, forward, still_allows, upgrade};
-use crate::conn::body::{Inbound, ReplyBody};
-use crate::conn::reply::refusal_of_gate;
-use crate::conn::{Cut, Event};
-use crate::net::stream::Prefixed;
-use crate::protocol::framing::Inserts;
+use super::farewell::{GracefulShutdown, until_idle};
+use super::unserved::UnservedGuard;
+use super::{CallState, ServeOutcome, NoResponse, ProxySide, forward, still_allows, upgrade};
+use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::reply::raw_gate_error_response;
+use crate::conn::{CloseWatcher, ConnectionEvent};
+use crate::net::stream::PrefixedStream;
+use crate::protocol::framing::InsertQueue;
 use crate::protocol::framing::io::GatedIo;
 use crate::protocol::headers::wants_trailers;
 use crate::reason::Reason;
 
 /// Serves a connection that speaks HTTP/1 and nothing else.
-pub async fn serve(side: &impl Side, stream: Prefixed, mut cut: Cut) -> End {
-    let io = GatedIo::server(stream, side.bounds().gate).marking(Prefixed::reset_if_dropped).answering(refusal_of_gate);
-    let call = Call::new(side, Some(io.handle()));
+pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
+    let io = GatedIo::server(stream, side.limits().request_head).with_close_delimited_hook(PrefixedStream::set_reset_on_drop).with_rejection_responder(raw_gate_error_response);
+    let call = CallState::new(side, Some(io.handle()));
     let inserts = io.inserts();
-    let close = {
+    let close_reason = {
         // hyper may drop a request before its answer is asked for, when it finds the end of the connection behind it.
         let service = service_fn(|request: Request<Incoming>| {
-            let arrived = Arrived::new(side, &call, request.method());
-            answer(side, &call, request, arrived, &inserts)
+            let pending = UnservedGuard::new(side, &call, request.method());
+            handle_request(side, &call, request, pending, &inserts)
         });
-        let serving = http1::Builder::new()
+        let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(side.bounds().idle)
-            .max_buf_size(side.bounds().gate.buffer_bytes())
+            .header_read_timeout(side.limits().idle_timeout)
+            .max_buf_size(side.limits().request_head.buffer_bytes())
             // Some clients treat the case of a name as data, such as the keys of S3 metadata.
             .preserve_header_case(true)
-            .keep_alive(!side.is_late())
+            .keep_alive(!side.accepted_during_drain())
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
-        let mut serving = std::pin::pin!(serving);
-        let mut done = Reason::Done;
-        let mut farewell = None;
-        let is_busy = cut.activity();
-        let (close, cut_by) = loop {
+        let mut connection = std::pin::pin!(connection);
+        let mut graceful_reason = Reason::Done;
+        let mut shutdown = None;
+        let set_busy = close_watcher.activity();
+        let (close_reason, abort_reason) = loop {
             tokio::select! {
                 biased;
-                event = cut.next() => match event {
-                    Event::Draining if side.is_late() => {}
+                event = close_watcher.next() => match event {
+                    ConnectionEvent::Draining if side.accepted_during_drain() => {}
                     // From here on an answer is the last one, and says so.
-                    Event::Draining => {
-                        call.leave();
-                        farewell = Some(Farewell::begin(side.endpoint()));
+                    ConnectionEvent::Draining => {
+                        call.close_after_response();
+                        shutdown = Some(GracefulShutdown::start(side.endpoint()));
                     }
-                    Event::PeerEnding(reason) => {
-                        done = reason;
-                        serving.as_mut().graceful_shutdown();
+                    ConnectionEvent::Shutdown(reason) => {
+                        graceful_reason = reason;
+                        connection.as_mut().graceful_shutdown();
                     }
-                    Event::Aged => {
-                        done = Reason::MaxLifetime;
-                        serving.as_mut().graceful_shutdown();
+                    ConnectionEvent::LifetimeExpired => {
+                        graceful_reason = Reason::MaxLifetime;
+                        connection.as_mut().graceful_shutdown();
                     }
-                    Event::PeerEnded(reason) => break (reason, reason),
-                    Event::Closed => break (Reason::Draining, Reason::Draining),
-                    Event::PolicyChanged if side.may_go_on() && still_allows(side, &call) => {}
-                    Event::PolicyChanged => break (Reason::PolicyRevoked, Reason::PolicyRevoked),
+                    ConnectionEvent::Abort(reason) => break (reason, reason),
+                    ConnectionEvent::Closed => break (Reason::Draining, Reason::Draining),
+                    ConnectionEvent::PolicyChanged if side.is_still_allowed() && still_allows(side, &call) => {}
+                    ConnectionEvent::PolicyChanged => break (Reason::PolicyRevoked, Reason::PolicyRevoked),
                 },
                 // An exchange that is open after a good end was left by the caller, so `done` is not what cut it.
-                served = poll_fn(|cx| {
-                    let served = serving.as_mut().poll(cx);
-                    is_busy(call.in_flight.is_active());
-                    served
+                result = poll_fn(|cx| {
+                    let result = connection.as_mut().poll(cx);
+                    set_busy(call.in_flight.is_active());
+                    result
                 }) => {
-                    break if served.is_ok() { (done, Reason::Done) } else { (Reason::Reset, Reason::Reset) };
+                    break if result.is_ok() { (graceful_reason, Reason::Done) } else { (Reason::Reset, Reason::Reset) };
                 }
                 // After `serving`, which takes a request that has just come.
-                () = until_silent(&mut farewell, &call.in_flight) => {
-                    farewell = None;
-                    serving.as_mut().graceful_shutdown();
+                () = until_idle(&mut shutdown, &call.in_flight) => {
+                    shutdown = None;
+                    connection.as_mut().graceful_shutdown();
                 }
             }
         };
         // Before the bodies are dropped: their records say why they were cut.
-        call.in_flight.cut(cut_by);
-        close
+        call.in_flight.abort(abort_reason);
+        close_reason
     };
-    let close = match call.switched.take() {
+    let close_reason = match call.pending_upgrade.take() {
         None => {
-            call.end_gently().await;
-            close
+            call.close_denied_upgrade().await;
+            close_reason
         }
         // A connection that must not take new requests starts no WebSocket either.
-        Some(switched) if close == Reason::Done => upgrade::carry(side, switched, &mut cut).await,
-        Some(switched) => {
-            switched.give_up(close).await;
-            close
+        Some(pending_upgrade) if close_reason == Reason::Done => upgrade::proxy_upgraded(side, pending_upgrade, &mut close_watcher).await,
+        Some(pending_upgrade) => {
+            pending_upgrade.abort(close_reason).await;
+            close_reason
         }
     };
-    End { close, refused: call.unrecorded_refusal() }
+    ServeOutcome { reason: close_reason, violation: call.unrecorded_violation() }
 }
 
 /// An error ends the connection without an answer.
-async fn answer<S: Side>(
+async fn handle_request<S: ProxySide>(
     side: &S,
-    call: &Call,
+    call: &CallState,
     request: Request<Incoming>,
-    arrived: Arrived<'_, S>,
-    inserts: &Inserts,
-) -> Result<Response<ReplyBody>, NoAnswer> {
+    pending: UnservedGuard<'_, S>,
+    inserts: &InsertQueue,
+) -> Result<Response<ResponseBody>, NoResponse> {
     let is_connect = request.method() == Method::CONNECT;
-    let mut response = answer_one(side, call, request, arrived, inserts).await?;
+    let mut response = dispatch(side, call, request, pending, inserts).await?;
     let status = response.status();
-    let leaves_http = status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success());
-    if call.is_at_its_last(status) && !leaves_http {
+    let switches_protocol = status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success());
+    if call.should_close(status) && !switches_protocol {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)
 }
 
-async fn answer_one<S: Side>(
+async fn dispatch<S: ProxySide>(
     side: &S,
-    call: &Call,
+    call: &CallState,
     request: Request<Incoming>,
-    arrived: Arrived<'_, S>,
-    inserts: &Inserts,
-) -> Result<Response<ReplyBody>, NoAnswer> {
-    side.audit().turn(side.spec(), side.caller()).await;
-    arrived.begin();
-    let request = match side.answer_locally(request, call).await {
-        Ok(answer) => return Ok(answer),
+    pending: UnservedGuard<'_, S>,
+    inserts: &InsertQueue,
+) -> Result<Response<ResponseBody>, NoResponse> {
+    side.audit().throttle(side.spec(), side.client_addr()).await;
+    pending.disarm();
+    let request = match side.respond_locally(request, call).await {
+        Ok(response) => return Ok(response),
         Err(request) => request,
     };
-    let is_11 = request.version() == Version::HTTP_11;
-    let reads_trailers = is_11 && wants_trailers(request.headers());
-    let mut request = request.map(Inbound::from);
-    let handed_out = request.extensions_mut().remove::<OnUpgrade>();
+    let is_http11 = request.version() == Version::HTTP_11;
+    let accepts_trailers = is_http11 && wants_trailers(request.headers());
+    let mut request = request.map(InboundBody::from);
+    let on_upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let prepared = side.prepare(request, call);
-    let prepared = match (prepared, handed_out) {
-        (Ok(ready), Some(caller)) if ready.upgrades() => return upgrade::answer(side, ready, call, caller).await,
-        (prepared, Some(unwanted)) => {
-            call.keep_unwanted(unwanted);
+    let prepared = match (prepared, on_upgrade) {
+        (Ok(allowed), Some(on_upgrade)) if allowed.is_upgrade() => return upgrade::forward_handshake(side, allowed, call, on_upgrade).await,
+        (prepared, Some(on_upgrade)) => {
+            call.set_denied_upgrade(on_upgrade);
             prepared
         }
         (prepared, None) => prepared,
     };
     match prepared {
-        Ok(ready) => {
-            let meter = Rc::clone(&ready.forward.meter);
-            let mut forwarding = pin!(forward(side, ready, call));
-            let answering = poll_fn(|cx| {
-                let answered = forwarding.as_mut().poll(cx);
+        Ok(allowed) => {
+            let meter = Rc::clone(&allowed.forward.meter);
+            let mut forwarding = pin!(forward(side, allowed, call));
+            let response_future = poll_fn(|cx| {
+                let polled = forwarding.as_mut().poll(cx);
                 // A caller that speaks HTTP/1.0 knows no interim answers.
-                let tell = |interim| {
-                    if is_11 {
-                        inserts.interim(&interim)
+                let send_interim = |interim| {
+                    if is_http11 {
+                        inserts.push_interim(&interim)
                     }
                 };
-                call.in_flight.interims().tell(cx, tell);
-                answered
+                call.in_flight.interims().send(cx, send_interim);
+                polled
             });
-            let mut response = answering.await?;
-            if reads_trailers {
+            let mut response = response_future.await?;
+            if accepts_trailers {
                 response = with_trailers(response, inserts);
             }
             // Behind a body that the other side does not take to its end hyper reads no further request.
-            let is_refusal = !response.status().is_success() && matches!(response.body(), ReplyBody::Forwarded(_));
-            let is_early = is_refusal && !meter.is_done();
+            let is_upstream_error = !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
+            let is_early_response = is_upstream_error && !meter.is_done();
             // Others wait for the place that this connection would keep until its caller has another request.
-            if is_early || side.endpoint().is_crowded(side.flow()) {
+            if is_early_response || side.endpoint().is_crowded(side.flow()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             Ok(response)
         }
-        Err(refusal) => {
-            side.audit().throttle(&side.spec().pod_uid).await;
-            Ok(*refusal)
+        Err(denial) => {
+            side.audit().throttle_denial(&side.spec().pod_uid).await;
+            Ok(*denial)
         }
     }
 }
 
 /// Adds trailers for a caller that reads them. An answer of HTTP/2 may have both trailers and a length: if it promises
 /// trailers, the caller gets these instead of the length.
-fn with_trailers(mut response: Response<ReplyBody>, inserts: &Inserts) -> Response<ReplyBody> {
-    response.body_mut().with_trailers_to(inserts.clone());
+fn with_trailers(mut response: Response<ResponseBody>, inserts: &InsertQueue) -> Response<ResponseBody> {
+    response.body_mut().set_trailer_sink(inserts.clone());
     let has_both = [header::CONTENT_LENGTH, header::TRAILER].iter().all(|name| response.headers().contains_key(name));
-    if has_both && response.body_mut().forget_length() {
+    if has_both && response.body_mut().hide_length() {
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
     response

@@ -9,7 +9,7 @@ use nova_model::host::Authority;
 use crate::reason::Reason;
 
 /// An authority as it came, what it means, and how it is passed on.
-pub struct Named {
+pub struct ParsedAuthority {
     raw: HeaderValue,
     /// What it means.
     pub authority: Authority,
@@ -17,7 +17,7 @@ pub struct Named {
     pub canonical: HeaderValue,
 }
 
-impl Named {
+impl ParsedAuthority {
     fn parse(raw: &[u8]) -> Result<Self, Reason> {
         let text = std::str::from_utf8(raw).map_err(|_| Reason::BadDestination)?;
         let authority = Authority::parse(text).map_err(|_| Reason::BadDestination)?;
@@ -29,25 +29,25 @@ impl Named {
 
     /// Whether the authority was spelled exactly so.
     #[must_use]
-    pub fn is_spelled(&self, raw: &[u8]) -> bool {
+    pub fn matches_raw(&self, raw: &[u8]) -> bool {
         self.raw.as_bytes() == raw
     }
 }
 
 /// The last authority that a connection named.
 #[derive(Default)]
-pub struct LastNamed(RefCell<Option<Rc<Named>>>);
+pub struct AuthorityCache(RefCell<Option<Rc<ParsedAuthority>>>);
 
-impl LastNamed {
+impl AuthorityCache {
     /// Reads an authority.
     ///
     /// # Errors
     /// [`Reason::BadDestination`].
-    pub fn read(&self, raw: &[u8]) -> Result<Rc<Named>, Reason> {
+    pub fn get_or_parse(&self, raw: &[u8]) -> Result<Rc<ParsedAuthority>, Reason> {
         let mut last = self.0.borrow_mut();
-        if let Some(known) = last.as_ref().filter(|last| last.is_spelled(raw)) {
-            return Ok(Rc::clone(known));
+        if let Some(cached) = last.as_ref().filter(|last| last.matches_raw(raw)) {
+            return Ok(Rc::clone(cached));
         }
-        Ok(Rc::clone(last.insert(Rc::new(Named::parse(raw)?))))
+        Ok(Rc::clone(last.insert(Rc::new(ParsedAuthority::parse(raw)?))))
     }
 }

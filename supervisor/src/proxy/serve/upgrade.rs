@@ -6,84 +6,84 @@ use std::rc::Rc;
 use http::Response;
 use hyper::upgrade::OnUpgrade;
 
-use super::call::{Call, NoAnswer, Switched};
-use super::{Ready, Side, complete};
+use super::call::{CallState, NoResponse, PendingUpgrade};
+use super::{PreparedRequest, ProxySide, buffer_body};
 use crate::audit::Record;
 use crate::authz::until_revoked;
-use crate::conn::body::ReplyBody;
-use crate::conn::reply::refusal;
-use crate::conn::{Cut, taken_back};
-use crate::endpoint::bandwidth::Pace;
-use crate::jwt::Fault;
+use crate::conn::body::ResponseBody;
+use crate::conn::reply::error_response;
+use crate::conn::{CloseWatcher, into_raw_stream};
+use crate::endpoint::bandwidth::BandwidthLimiter;
+use crate::jwt::TokenError;
 use crate::proxy::copy;
-use crate::proxy::copy::{Answered, Bounds};
+use crate::proxy::copy::{UpgradeOutcome, CopyLimits};
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
 /// Sends a granted request to the other side and gives its answer; after a 101, `call` keeps both connections.
-pub(super) async fn answer(
-    side: &impl Side,
-    mut ready: Ready,
-    call: &Call,
-    caller: OnUpgrade,
-) -> Result<Response<ReplyBody>, NoAnswer> {
-    if ready.body.is_read_first() {
-        ready = match Box::pin(complete(side, ready, call)).await {
-            Ok(ready) => ready,
+pub(super) async fn forward_handshake(
+    side: &impl ProxySide,
+    mut prepared: PreparedRequest,
+    call: &CallState,
+    client: OnUpgrade,
+) -> Result<Response<ResponseBody>, NoResponse> {
+    if prepared.body.requires_buffering() {
+        prepared = match Box::pin(buffer_body(side, prepared, call)).await {
+            Ok(prepared) => prepared,
             Err(response) => {
-                call.keep_unwanted(caller);
+                call.set_denied_upgrade(client);
                 return response;
             }
         };
     }
-    let Ready { permit, forward, record, form, asked, .. } = ready;
+    let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
-    let open = async |record: &mut Record| side.open(&permit, record).await;
-    let (answer, caller) = match copy::upgrade(forward, record, open).await {
-        Ok(Answered::Switched { response, callee, record }) => {
-            call.switched.replace(Some(Switched { caller, callee, permit, record }));
+    let connect = async |record: &mut Record| side.connect(&permit, record).await;
+    let (response, client) = match copy::upgrade(forward, record, connect).await {
+        Ok(UpgradeOutcome::Switched { response, upstream, record }) => {
+            call.pending_upgrade.replace(Some(PendingUpgrade { client, upstream, permit, record }));
             return Ok(response);
         }
-        Ok(Answered::Declined(answer)) => (answer, caller),
+        Ok(UpgradeOutcome::Declined(response)) => (response, client),
         Err((mut record, reason)) => {
-            let reason = call.blame(&mut record, reason, &meter)?;
-            (refusal(&mut record, reason, asked.map(|asked| asked.text()).as_deref(), form), caller)
+            let reason = call.record_failure(&mut record, reason, &meter)?;
+            (error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format), client)
         }
     };
-    call.keep_unwanted(caller);
-    Ok(answer)
+    call.set_denied_upgrade(client);
+    Ok(response)
 }
 
 /// Copies until one side ends, or until nothing allows it any more.
-pub(super) async fn carry(side: &impl Side, switched: Switched, cut: &mut Cut) -> Reason {
-    let Switched { caller, callee, permit, mut record } = switched;
-    let Some(caller) = taken_back(caller).await else {
-        record.close(Reason::Reset);
-        callee.abort().await;
+pub(super) async fn proxy_upgraded(side: &impl ProxySide, upgrade: PendingUpgrade, close_watcher: &mut CloseWatcher) -> Reason {
+    let PendingUpgrade { client, upstream, permit, mut record } = upgrade;
+    let Some(client) = into_raw_stream(client).await else {
+        record.set_close_reason(Reason::Reset);
+        upstream.abort().await;
         return Reason::Reset;
     };
     record.write_open();
     // As with other streams of bytes, nobody can say that nothing goes on over it.
-    cut.keep_place();
-    let bounds = Bounds {
-        up: Pace::new(side.endpoint(), side.flow()),
-        down: Pace::new(side.endpoint(), side.flow().back()),
-        idle: side.spec().limits.stream_idle,
+    close_watcher.disable_eviction();
+    let bounds = CopyLimits {
+        up: BandwidthLimiter::new(side.endpoint(), side.flow()),
+        down: BandwidthLimiter::new(side.endpoint(), side.flow().reverse()),
+        idle: side.spec().limits.stream_idle_timeout,
     };
-    let vouched_for = callee.callee().cloned();
-    let ended = async {
+    let callee = upstream.callee().cloned();
+    let revoked = async {
         tokio::select! {
             biased;
-            reason = until_revoked(cut, side.decider(), &permit) => reason,
-            reason = side.until_outdated(&permit) => reason,
-            () = until_distrusted(vouched_for.as_deref()) => Reason::UpstreamIdentity,
+            reason = until_revoked(close_watcher, side.decider(), &permit) => reason,
+            reason = side.until_expired(&permit) => reason,
+            () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
-    let outcome = copy::both_ways(caller.into(), callee.into(), bounds, ended).await;
-    record.bytes(outcome.from_caller, outcome.to_caller);
-    record.close(outcome.close);
+    let outcome = copy::copy_bidirectional(client.into(), upstream.into(), bounds, revoked).await;
+    record.add_bytes(outcome.from_caller, outcome.to_caller);
+    record.set_close_reason(outcome.close);
     if outcome.close == Reason::TokenInvalid {
-        record.detail(Fault::Expired.as_str());
+        record.set_detail(TokenError::Expired.as_str());
     }
     outcome.close
 }

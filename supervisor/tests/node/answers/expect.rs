@@ -3,15 +3,15 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_testkit::h2::{Event, H2};
-use nova_testkit::secure::{Host, TlsServer, speaks};
-use nova_testkit::{A, HTTPS, Node, Upstream, X, header, read_answer, read_answer_to, read_head};
+use nova_testkit::h2::{Event, H2Conn};
+use nova_testkit::secure::{TlsUpstream, TlsServer, server_tls_config};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, Upstream, POD_X, header, read_response, read_response_with, read_head};
 
-use super::support::{certificate, fields, start, tunnel};
+use super::support::{certificate, pseudo_headers, start, tunnel};
 
 /// A server of HTTP/1.1 that says 200 first. `/echo`: then it reads the body and sends it back. `/done`: that was all, and it
 /// reads the body only to forget it.
-fn early(stream: &mut (impl Read + Write)) {
+fn respond_early(stream: &mut (impl Read + Write)) {
     while let Ok(head) = read_head(stream) {
         if head.contains("/done") {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine");
@@ -33,80 +33,80 @@ fn early(stream: &mut (impl Read + Write)) {
 }
 
 /// The same in HTTP/2.
-fn early_in_http2(tls: TlsServer) {
-    let Ok(mut h2) = H2::server(tls) else { return };
-    let mut over = Vec::new();
-    while let Ok(event) = h2.event() {
+fn respond_early_h2(tls: TlsServer) {
+    let Ok(mut h2) = H2Conn::server(tls) else { return };
+    let mut finished = Vec::new();
+    while let Ok(event) = h2.next_event() {
         match event {
             Event::Headers { stream, fields, .. } => {
                 let is_done = fields.iter().any(|(name, value)| name == ":path" && value.contains("/done"));
                 h2.headers(stream, &[(":status", "200")], false);
                 if is_done {
                     h2.data(stream, b"fine", true);
-                    over.push(stream);
+                    finished.push(stream);
                 }
             }
-            Event::Data { stream, bytes, end } if !over.contains(&stream) => h2.data(stream, &bytes, end),
+            Event::Data { stream, bytes, end } if !finished.contains(&stream) => h2.data(stream, &bytes, end),
             _ => {}
         }
     }
 }
 
-fn host(node: &Node, version: &str) -> Host {
-    Host::start(&format!("{}:9443", node.ip(80)), speaks(&certificate(node), &[version]), |connection, mut tls| {
-        if connection.alpn == "h2" { early_in_http2(tls) } else { early(&mut tls) }
+fn start_host(node: &Node, version: &str) -> TlsUpstream {
+    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(node), &[version]), |connection, mut tls| {
+        if connection.alpn == "h2" { respond_early_h2(tls) } else { respond_early(&mut tls) }
     })
 }
 
 /// What a caller of HTTP/1.1 gets that sends its body when it is asked for it, or has its answer.
-fn asks(connection: &mut (impl Read + Write), target: &str) -> String {
+fn post_expecting_continue(connection: &mut (impl Read + Write), target: &str) -> String {
     let host = target.split('/').nth(2).unwrap_or("a");
     write!(connection, "POST {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")
         .expect("sent");
     connection.flush().expect("sent");
     let head = read_head(connection).expect("a head");
-    let was_asked = head.starts_with("HTTP/1.1 100");
-    if target.contains("/echo") || was_asked {
+    let got_continue = head.starts_with("HTTP/1.1 100");
+    if target.contains("/echo") || got_continue {
         connection.write_all(b"body").expect("sent");
         connection.flush().expect("sent");
     }
-    if was_asked {
-        return read_answer(connection).expect("an answer").text();
+    if got_continue {
+        return read_response(connection).expect("an answer").text();
     }
-    let mut whole = std::io::Cursor::new(head.into_bytes()).chain(connection);
-    read_answer_to(&mut whole, false).expect("an answer").text()
+    let mut response = std::io::Cursor::new(head.into_bytes()).chain(connection);
+    read_response_with(&mut response, false).expect("an answer").text()
 }
 
 #[test]
-fn a_server_that_answers_before_it_reads_is_heard_by_a_caller_of_http1() {
+fn forwards_early_response_over_http1() {
     let node = start();
-    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp: TcpStream| early(&mut tcp));
-    let _host = host(&node, "h2");
-    node.guest(A).serve(|mut link, _| early(&mut link));
-    for (path, wanted) in [("echo", "body"), ("done", "fine"), ("echo", "body")] {
+    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp: TcpStream| respond_early(&mut tcp));
+    let _host = start_host(&node, "h2");
+    node.guest(POD_A).serve(|mut link, _| respond_early(&mut link));
+    for (path, expected) in [("echo", "body"), ("done", "fine"), ("echo", "body")] {
         for host in ["plain.test:8080", "api.test:9443"] {
-            assert_eq!(asks(&mut node.proxy(X), &format!("http://{host}/v1/{path}")), wanted, "{host} {path}");
+            assert_eq!(post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}")), expected, "{host} {path}");
         }
-        let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-        assert_eq!(asks(&mut tls, &format!("/v1/orders/{path}")), wanted, "ingress {path}");
+        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+        assert_eq!(post_expecting_continue(&mut tls, &format!("/v1/orders/{path}")), expected, "ingress {path}");
     }
 }
 
 #[test]
-fn a_server_that_answers_before_it_reads_is_heard_by_a_caller_of_http2() {
+fn forwards_early_response_over_http2() {
     for version in ["h2", "http/1.1"] {
         let node = start();
-        let _host = host(&node, version);
+        let _host = start_host(&node, version);
         let mut h2 = tunnel(&node, "api.test:9443");
-        for (stream, path, wanted) in [(1, "/v1/echo", "body"), (3, "/v1/done", "fine"), (5, "/v1/echo", "body")] {
-            let mut head = fields("POST", "api.test:9443", path);
+        for (stream, path, expected) in [(1, "/v1/echo", "body"), (3, "/v1/done", "fine"), (5, "/v1/echo", "body")] {
+            let mut head = pseudo_headers("POST", "api.test:9443", path);
             head.extend([("expect", "100-continue"), ("content-length", "4")]);
             h2.headers(stream, &head, false);
             // An interim answer, or the final one.
-            let first = h2.event().expect("a head");
+            let first = h2.next_event().expect("a head");
             assert!(matches!(first, Event::Headers { end: false, .. }), "{first:?}");
             h2.data(stream, b"body", true);
-            assert_eq!(h2.reply(stream).text(), wanted, "{version} {path}");
+            assert_eq!(h2.read_response(stream).text(), expected, "{version} {path}");
         }
     }
 }

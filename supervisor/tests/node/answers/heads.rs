@@ -1,18 +1,18 @@
 //! Heads of answers: as long as the endpoint says, in both versions of HTTP.
 
-use nova_testkit::h2::{self, Event, H2};
-use nova_testkit::secure::{Host, serve_h1, serve_h2, speaks};
-use nova_testkit::{A, HTTPS, Node, Plan, RULES, X, is, read_request};
+use nova_testkit::h2::{self, Event, H2Conn};
+use nova_testkit::secure::{TlsUpstream, serve_h1, serve_h2, server_tls_config};
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, RULES, POD_X, has_fields, read_request};
 use serde_json::json;
 
-use super::support::{H2_FIRST, ask, certificate};
+use super::support::{ALPN_H2_FIRST, proxy_request, certificate};
 
 const RPC: u16 = 50051;
-const GET: &str = "/orders.v1.Orders/Get";
+const GET_METHOD: &str = "/orders.v1.Orders/Get";
 
 /// The default node, where no head of service-a is longer than 2048 bytes, with a port for gRPC.
-fn plan() -> Plan {
-    let plan = Plan::default()
+fn plan() -> NodeOptions {
+    let plan = NodeOptions::default()
         .with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
         .edit_endpoint("service-a", json!({"limits": {"max_header_bytes": 2048}}));
     let rule = "  - id: x-to-a-rpc
@@ -21,78 +21,78 @@ fn plan() -> Plan {
     to: {workload: service-a, port: rpc}
     grpc: {services: [orders.v1.Orders], methods: [Get]}
 ";
-    Plan { rules: format!("{RULES}{rule}"), ..plan }
+    NodeOptions { rules: format!("{RULES}{rule}"), ..plan }
 }
 
 #[test]
-fn the_head_of_an_answer_may_be_as_long_as_its_endpoint_says_and_not_a_byte_longer() {
-    let node = Node::with(plan());
-    node.guest(A).serve(|mut link, app| {
+fn enforces_exact_response_head_limit() {
+    let node = Node::start_with(plan());
+    node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
-            app.saw(&request);
-            let bare = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Pad: \r\n\r\n";
-            let wanted: usize =
+            app.record(&request);
+            let unpadded = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Pad: \r\n\r\n";
+            let size: usize =
                 request.split(['/', ' ']).nth(4).and_then(|number| number.parse().ok()).expect("a size");
-            link.send(bare.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(wanted - bare.len()))));
+            link.send(unpadded.replace("X-Pad: ", &format!("X-Pad: {}", "p".repeat(size - unpadded.len()))));
         }
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    let mut ask = |bytes: usize| tls.ask(format!("GET /v1/orders/{bytes} HTTP/1.1\r\nHost: a\r\n\r\n")).status;
-    assert_eq!(ask(2048), 200);
-    assert_eq!(ask(2049), 502);
-    assert_eq!(ask(2048), 200, "the caller's connection goes on");
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "error")]));
-    assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{line}");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut status_for = |bytes: usize| tls.round_trip(format!("GET /v1/orders/{bytes} HTTP/1.1\r\nHost: a\r\n\r\n")).status;
+    assert_eq!(status_for(2048), 200);
+    assert_eq!(status_for(2049), 502);
+    assert_eq!(status_for(2048), 200, "the caller's connection goes on");
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
+    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
 }
 
 #[test]
-fn the_head_of_an_answer_that_never_ends_is_a_timeout() {
-    let node = Node::with(plan());
-    node.guest(A).serve(|mut link, _| {
+fn times_out_incomplete_response_head() {
+    let node = Node::start_with(plan());
+    node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nX-Slow: ");
-        let _ = link.rest();
+        let _ = link.read_remaining();
     });
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    assert_eq!(tls.ask("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "error")]));
-    assert!(is(&line, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]), "{line}");
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
+    assert!(has_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]), "{record}");
 }
 
 #[test]
-fn so_may_that_of_an_answer_in_http2() {
-    let node = Node::with(plan());
-    node.guest(A).serve(|link, _| {
-        let Ok(mut h2) = H2::server(link) else { return };
-        while let Ok(event) = h2.event() {
+fn enforces_http2_response_head_limit() {
+    let node = Node::start_with(plan());
+    node.guest(POD_A).serve(|link, _| {
+        let Ok(mut h2) = H2Conn::server(link) else { return };
+        while let Ok(event) = h2.next_event() {
             let Event::Headers { stream, fields, .. } = event else { continue };
-            let asked = |name: &str| h2::find(&fields, name).map(ToOwned::to_owned);
-            let pad = "p".repeat(asked("x-size").and_then(|size| size.parse().ok()).expect("a size"));
+            let header = |name: &str| h2::find_field(&fields, name).map(ToOwned::to_owned);
+            let pad = "p".repeat(header("x-size").and_then(|size| size.parse().ok()).expect("a size"));
             let head =
                 [(":status", "200"), ("content-type", "application/grpc"), ("x-pad", &pad), ("grpc-status", "0")];
             h2.headers(stream, &head, true);
         }
     });
-    let mut h2 = node.call_h2(&node.svid("x"), RPC);
-    let mut ask = |stream: u32, size: &str| {
-        let mut fields = h2::head("POST", GET);
+    let mut h2 = node.connect_h2(&node.svid("x"), RPC);
+    let mut status_for = |stream: u32, size: &str| {
+        let mut fields = h2::request_headers("POST", GET_METHOD);
         fields.extend([("content-type", "application/grpc"), ("te", "trailers"), ("x-size", size)]);
         h2.headers(stream, &fields, true);
-        h2.reply(stream).get("grpc-status").map(ToOwned::to_owned)
+        h2.read_response(stream).get("grpc-status").map(ToOwned::to_owned)
     };
-    assert_eq!(ask(1, "1500").as_deref(), Some("0"));
-    assert_eq!(ask(3, "3000").as_deref(), Some("14"), "nothing of it reaches the caller");
-    assert_eq!(ask(5, "1500").as_deref(), Some("0"));
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("verdict", "error")]));
-    assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{line}");
+    assert_eq!(status_for(1, "1500").as_deref(), Some("0"));
+    assert_eq!(status_for(3, "3000").as_deref(), Some("14"), "nothing of it reaches the caller");
+    assert_eq!(status_for(5, "1500").as_deref(), Some("0"));
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
+    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
 }
 
 #[test]
-fn a_head_that_is_too_long_is_no_fault_in_the_http2_of_its_host() {
-    let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));
+fn oversized_head_does_not_disable_http2() {
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));
     let long: &'static str = "p".repeat(3000).leak();
-    let who = speaks(&certificate(&node), H2_FIRST);
-    let host = Host::start(&format!("{}:9443", node.ip(80)), who, move |connection, tls| {
+    let tls_config = server_tls_config(&certificate(&node), ALPN_H2_FIRST);
+    let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, move |connection, tls| {
         if connection.alpn != "h2" {
             return serve_h1(connection, tls);
         }
@@ -100,10 +100,10 @@ fn a_head_that_is_too_long_is_no_fault_in_the_http2_of_its_host() {
             vec![(":status", "200"), ("x-pad", if head.contains("/v1/long") { long } else { "short" })]
         });
     });
-    let mut link = node.proxy(X);
-    let mut get = |path: &str| ask(&mut link, "GET", &format!("http://api.test:9443{path}"), "\r\n").status;
+    let mut link = node.connect_proxy(POD_X);
+    let mut get = |path: &str| proxy_request(&mut link, "GET", &format!("http://api.test:9443{path}"), "\r\n").status;
     assert_eq!([get("/v1/long"), get("/v1/short")], [502, 200]);
-    assert!(host.log.all().iter().all(|seen| seen.alpn == "h2"), "{:?}", host.log.all());
-    let line = node.audited_once(|line| is(line, &[("kind", "request"), ("path", "/v1/long")]));
-    assert!(is(&line, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{line}");
+    assert!(host.log.requests().iter().all(|connection| connection.alpn == "h2"), "{:?}", host.log.requests());
+    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", "/v1/long")]));
+    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
 }

@@ -4,22 +4,22 @@ use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{Event, find, head};
-use nova_testkit::secure::{Host, speaks};
-use nova_testkit::{A, HTTPS, Link, Node, Upstream, X, dial, read_head, read_request};
+use nova_testkit::h2::{Event, find_field, request_headers};
+use nova_testkit::secure::{TlsUpstream, server_tls_config};
+use nova_testkit::{POD_A, HTTPS_PORT, GuestStream, Node, Upstream, POD_X, dial, read_head, read_request};
 
-use super::support::{PLAIN, certificate, start};
+use super::support::{PLAIN_PORT, certificate, start};
 
 /// Answers each request with the bytes that `answers` has at the number in its path, and ends the connection.
-fn serve(node: &Node, answers: &'static [&'static str]) -> Upstream {
+fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
     let reply = move |mut stream: &mut dyn ReadWrite| {
         let Ok(request) = read_request(&mut stream) else { return };
-        let number =
+        let index =
             request.lines().next().and_then(|line| line.split(['/', ' ']).rfind(|word| word.parse::<usize>().is_ok()));
-        let number: usize = number.and_then(|number| number.parse().ok()).expect("a number");
-        let _ = stream.write_all(answers[number].as_bytes());
+        let index: usize = index.and_then(|index| index.parse().ok()).expect("a number");
+        let _ = stream.write_all(responses[index].as_bytes());
     };
-    node.guest(A).serve(move |mut link, _| reply(&mut link));
+    node.guest(POD_A).serve(move |mut link, _| reply(&mut link));
     Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| reply(&mut tcp))
 }
 
@@ -27,22 +27,22 @@ trait ReadWrite: Read + Write {}
 impl<T: Read + Write> ReadWrite for T {}
 
 /// All that callers of HTTP/1.1 get for answer `number`: from an app, and from a host outside.
-fn both(node: &Node, number: usize, more: &str) -> [String; 2] {
-    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).expect("connected");
-    write!(tcp, "GET /v1/orders/{number} HTTP/1.1\r\nHost: a\r\n{more}\r\n").expect("sent");
-    let mut link = node.proxy(X);
-    link.send(format!("GET http://plain.test:8080/{number} HTTP/1.1\r\nHost: a\r\n{more}\r\n"));
-    let mut all = [Vec::new(), Vec::new()];
-    tcp.read_to_end(&mut all[0]).expect("an answer");
-    link.read_to_end(&mut all[1]).expect("an answer");
-    all.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+fn fetch_ingress_and_egress(node: &Node, index: usize, extra_headers: &str) -> [String; 2] {
+    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).expect("connected");
+    write!(tcp, "GET /v1/orders/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n").expect("sent");
+    let mut link = node.connect_proxy(POD_X);
+    link.send(format!("GET http://plain.test:8080/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n"));
+    let mut received = [Vec::new(), Vec::new()];
+    tcp.read_to_end(&mut received[0]).expect("an answer");
+    link.read_to_end(&mut received[1]).expect("an answer");
+    received.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 const CLOSE: &str = "Connection: close\r\n";
 
 #[test]
-fn statuses_and_reason_phrases_pass_as_they_are() {
-    const ANSWERS: &[&str] = &[
+fn preserves_status_and_reason_phrase() {
+    const RESPONSES: &[&str] = &[
         "HTTP/1.1 200 Fine Indeed\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 404 \r\nContent-Length: 0\r\n\r\n",
@@ -54,46 +54,46 @@ fn statuses_and_reason_phrases_pass_as_they_are() {
         "HTTP/1.1 783 \r\nContent-Length: 0\r\n\r\n",
     ];
     let node = start();
-    let _host = serve(&node, ANSWERS);
-    for (number, answer) in ANSWERS.iter().enumerate() {
-        let line = answer.lines().next();
-        for got in both(&node, number, CLOSE) {
-            assert_eq!(got.lines().next(), line, "{got}");
+    let _host = serve(&node, RESPONSES);
+    for (index, response) in RESPONSES.iter().enumerate() {
+        let status_line = response.lines().next();
+        for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
+            assert_eq!(actual.lines().next(), status_line, "{actual}");
         }
-        let mut h2 = node.call_h2(&node.svid("x"), HTTPS);
-        let reply = h2.ask(1, "GET", &format!("/v1/orders/{number}"));
-        assert_eq!(reply.get(":status"), line.and_then(|line| line.get(9..12)), "{reply:?}");
+        let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+        let reply = h2.round_trip(1, "GET", &format!("/v1/orders/{index}"));
+        assert_eq!(reply.get(":status"), status_line.and_then(|line| line.get(9..12)), "{reply:?}");
     }
 }
 
 #[test]
-fn a_status_without_a_phrase_in_http2_gets_no_other_one_in_http1() {
+fn does_not_invent_reason_phrase() {
     let node = start();
     let _host =
-        Host::start(&format!("{}:9443", node.ip(80)), speaks(&certificate(&node), &["h2"]), |connection, tls| {
+        TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(&node), &["h2"]), |connection, tls| {
             nova_testkit::secure::serve_h2(connection, tls, |_, _| vec![(":status", "999")]);
         });
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\n\r\n");
     let head = read_head(&mut link).expect("an answer");
     assert!(head.starts_with("HTTP/1.1 999 \r\n"), "{head}");
 }
 
 /// The fields of a head that a caller sees, by name in the order of their values.
-fn fields(head: &str) -> Vec<(String, String)> {
+fn sorted_headers(head: &str) -> Vec<(String, String)> {
     let lines = head.lines().skip(1).take_while(|line| !line.is_empty());
     let mut fields: Vec<_> = lines
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
         .filter(|(name, _)| name != "connection" && name != "keep-alive")
         .collect();
-    fields.sort_by(|(one, _), (other, _)| one.cmp(other));
+    fields.sort_by(|(a, _), (b, _)| a.cmp(b));
     fields
 }
 
 #[test]
-fn the_fields_of_an_answer_pass_as_they_are() {
-    const ANSWERS: &[&str] = &["HTTP/1.1 200 OK\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\nServer: One/1.0 (two)\r\n\
+fn preserves_response_headers() {
+    const RESPONSES: &[&str] = &["HTTP/1.1 200 OK\r\nDate: Thu, 01 Jan 1970 00:00:00 GMT\r\nServer: One/1.0 (two)\r\n\
          Set-Cookie: a=1; Path=/; Expires=Wed, 21 Oct 2065 07:28:00 GMT\r\nset-cookie: b=\"2, 3\"\r\nSet-Cookie: a=4\r\n\
          Vary: Accept\r\nVary: Origin,  X-Odd\r\nETag: W/\"x,y\"\r\nLink: </a>; rel=preload\r\nLink: </b>\r\nX-Empty:\r\n\
          X-Under_Score: 1\r\nWWW-Authenticate: Basic realm=\"a\"\r\nWWW-Authenticate: Bearer\r\nAge: 3\r\nVia: 1.1 far\r\n\
@@ -102,57 +102,57 @@ fn the_fields_of_an_answer_pass_as_they_are() {
          Retry-After: 7\r\nLocation: http://other.test/?a=b|c\r\nAllow: GET, HEAD\r\nServer-Timing: a;dur=1\r\n\
          Content-Length: 4\r\nConnection: close\r\n\r\nfine"];
     let node = start();
-    let _host = serve(&node, ANSWERS);
-    for got in both(&node, 0, CLOSE) {
-        assert_eq!(fields(&got), fields(ANSWERS[0]), "{got}");
-        assert!(got.ends_with("\r\n\r\nfine"), "{got}");
+    let _host = serve(&node, RESPONSES);
+    for actual in fetch_ingress_and_egress(&node, 0, CLOSE) {
+        assert_eq!(sorted_headers(&actual), sorted_headers(RESPONSES[0]), "{actual}");
+        assert!(actual.ends_with("\r\n\r\nfine"), "{actual}");
     }
-    let reply = node.call_h2(&node.svid("x"), HTTPS).ask(1, "GET", "/v1/orders/0");
-    let mut got: Vec<_> = reply.fields.into_iter().filter(|(name, _)| name != ":status").collect();
-    got.sort_by(|(one, _), (other, _)| one.cmp(other));
-    assert_eq!(got, fields(ANSWERS[0]));
+    let reply = node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", "/v1/orders/0");
+    let mut actual: Vec<_> = reply.fields.into_iter().filter(|(name, _)| name != ":status").collect();
+    actual.sort_by(|(a, _), (b, _)| a.cmp(b));
+    assert_eq!(actual, sorted_headers(RESPONSES[0]));
 }
 
 #[test]
-fn the_length_that_an_answer_without_a_body_announces_passes() {
-    const ANSWERS: &[&str] = &[
+fn preserves_length_of_bodiless_response() {
+    const RESPONSES: &[&str] = &[
         "HTTP/1.1 304 Not Modified\r\nETag: \"a\"\r\nContent-Length: 0\r\nDate: now\r\n\r\n",
         "HTTP/1.1 304 Not Modified\r\nETag: \"a\"\r\nContent-Length: 5\r\nDate: now\r\n\r\n",
         "HTTP/1.1 304 Not Modified\r\nETag: \"a\"\r\nDate: now\r\n\r\n",
         "HTTP/1.1 204 No Content\r\nDate: now\r\n\r\n",
     ];
     let node = start();
-    let _host = serve(&node, ANSWERS);
-    for (number, answer) in ANSWERS.iter().enumerate() {
-        for got in both(&node, number, CLOSE) {
-            assert_eq!(fields(&got), fields(answer), "{got}");
-            assert!(got.ends_with("\r\n\r\n"), "{got}");
+    let _host = serve(&node, RESPONSES);
+    for (index, response) in RESPONSES.iter().enumerate() {
+        for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
+            assert_eq!(sorted_headers(&actual), sorted_headers(response), "{actual}");
+            assert!(actual.ends_with("\r\n\r\n"), "{actual}");
         }
     }
 }
 
-const HINTS: &str = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nLink: </b.js>\r\nX-Nova-Forged: 1\r\n\r\n\
+const INTERIM_RESPONSES: &str = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nLink: </b.js>\r\nX-Nova-Forged: 1\r\n\r\n\
                      HTTP/1.1 102 Processing\r\n\r\n";
 
 /// Sends the interim answers, and the final one when `wait` says so.
-fn hints(mut stream: &mut dyn ReadWrite, wait: &Mutex<Receiver<()>>) {
+fn serve_interim_responses(mut stream: &mut dyn ReadWrite, wait: &Mutex<Receiver<()>>) {
     while read_request(&mut stream).is_ok() {
-        let _ = stream.write_all(HINTS.as_bytes());
+        let _ = stream.write_all(INTERIM_RESPONSES.as_bytes());
         let _ = wait.lock().expect("no panic").recv();
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine");
     }
 }
 
-fn is_hinted(mut connection: &mut dyn ReadWrite, go: &std::sync::mpsc::Sender<()>) {
+fn assert_interim_responses(mut connection: &mut dyn ReadWrite, release: &std::sync::mpsc::Sender<()>) {
     let hint = read_head(&mut connection).expect("an interim answer");
     assert!(hint.starts_with("HTTP/1.1 103 Early Hints\r\n") && !hint.to_ascii_lowercase().contains("nova"), "{hint}");
     assert_eq!(
-        fields(&hint).into_iter().map(|(_, value)| value).collect::<Vec<_>>(),
+        sorted_headers(&hint).into_iter().map(|(_, value)| value).collect::<Vec<_>>(),
         ["</a.css>; rel=preload", "</b.js>"]
     );
     let processing = read_head(&mut connection).expect("another one");
     assert!(processing.starts_with("HTTP/1.1 102 Processing\r\n"), "{processing}");
-    go.send(()).expect("it waits");
+    release.send(()).expect("it waits");
     let head = read_head(&mut connection).expect("an answer");
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
     let mut body = [0; 4];
@@ -161,47 +161,47 @@ fn is_hinted(mut connection: &mut dyn ReadWrite, go: &std::sync::mpsc::Sender<()
 }
 
 #[test]
-fn interim_answers_reach_the_caller_before_the_final_one() {
+fn forwards_interim_responses() {
     let node = start();
-    let (go, wait) = channel();
+    let (release, wait) = channel();
     let wait = Arc::new(Mutex::new(wait));
-    let of_app = Arc::clone(&wait);
-    node.guest(A).serve(move |mut link: Link, _| hints(&mut link, &of_app));
-    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| hints(&mut tcp, &wait));
-    let mut tls = node.call(Some(&node.svid("x")), HTTPS).expect("connected");
-    let mut link = node.proxy(X);
+    let app_wait = Arc::clone(&wait);
+    node.guest(POD_A).serve(move |mut link: GuestStream, _| serve_interim_responses(&mut link, &app_wait));
+    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
+    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).expect("connected");
+    let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
         write!(tls, "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
-        is_hinted(&mut tls, &go);
+        assert_interim_responses(&mut tls, &release);
         link.send("GET http://plain.test:8080/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-        is_hinted(&mut link, &go);
+        assert_interim_responses(&mut link, &release);
     }
     // HTTP/1.0 knows none (RFC 9110, section 15.2).
     link.send("GET http://plain.test:8080/1 HTTP/1.0\r\nHost: a\r\n\r\n");
-    go.send(()).expect("it waits");
+    release.send(()).expect("it waits");
     let head = read_head(&mut link).expect("an answer");
     assert!(head.contains(" 200 OK"), "{head}");
-    let mut h2 = node.call_h2(&node.svid("x"), HTTPS);
+    let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in [1, 3] {
-        h2.headers(stream, &head_of_get(), true);
+        h2.headers(stream, &get_request_head(), true);
         for status in ["103", "102"] {
-            let event = h2.event().expect("an interim answer");
+            let event = h2.next_event().expect("an interim answer");
             let Event::Headers { fields, end: false, .. } = &event else { unreachable!("{event:?}") };
-            assert_eq!(find(fields, ":status"), Some(status));
+            assert_eq!(find_field(fields, ":status"), Some(status));
             assert_eq!(fields.iter().filter(|(name, _)| name == "link").count(), if status == "103" { 2 } else { 0 });
         }
-        go.send(()).expect("it waits");
-        assert_eq!(h2.reply(stream).text(), "fine");
+        release.send(()).expect("it waits");
+        assert_eq!(h2.read_response(stream).text(), "fine");
     }
 }
 
-fn head_of_get() -> Vec<(&'static str, &'static str)> {
-    head("GET", "/v1/orders/1")
+fn get_request_head() -> Vec<(&'static str, &'static str)> {
+    request_headers("GET", "/v1/orders/1")
 }
 
 #[test]
-fn trailers_that_nobody_announced_reach_callers_that_take_them() {
-    const ANSWERS: &[&str] = &[
+fn forwards_undeclared_trailers() {
+    const RESPONSES: &[&str] = &[
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX-Sum: 4\r\nX-Sum: 5\r\nServer-Timing: a\r\n\r\n",
         // Of two some are announced.
         "HTTP/1.1 200 OK\r\nTrailer: X-One\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\nX-One: 1\r\nX-Two: 2\r\n\r\n",
@@ -209,27 +209,27 @@ fn trailers_that_nobody_announced_reach_callers_that_take_them() {
         // What looks like an end inside of the body.
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\n\r\n0\r\n\r\n\r\n0\r\nX-Sum: 7\r\n\r\n",
     ];
-    let wanted: [&[(&str, &str)]; 4] = [
+    let expected: [&[(&str, &str)]; 4] = [
         &[("server-timing", "a"), ("x-sum", "4"), ("x-sum", "5")],
         &[("x-one", "1"), ("x-two", "2")],
         &[("x-sum", "0")],
         &[("x-sum", "7")],
     ];
     let node = start();
-    let _host = serve(&node, ANSWERS);
-    for (number, wanted) in wanted.into_iter().enumerate() {
-        for got in both(&node, number, "TE: trailers\r\nConnection: TE, close\r\n") {
-            let (_, trailers) = got.rsplit_once("\r\n0\r\n").expect("a last chunk");
-            let got: Vec<_> = fields(&format!("\r\n{trailers}"));
-            let got: Vec<_> = got.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-            assert_eq!(got, wanted, "{number}");
+    let _host = serve(&node, RESPONSES);
+    for (index, expected) in expected.into_iter().enumerate() {
+        for actual in fetch_ingress_and_egress(&node, index, "TE: trailers\r\nConnection: TE, close\r\n") {
+            let (_, trailers) = actual.rsplit_once("\r\n0\r\n").expect("a last chunk");
+            let actual: Vec<_> = sorted_headers(&format!("\r\n{trailers}"));
+            let actual: Vec<_> = actual.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+            assert_eq!(actual, expected, "{index}");
         }
-        for got in both(&node, number, CLOSE) {
-            assert!(got.ends_with("\r\n0\r\n\r\n"), "who does not take them gets none: {got}");
+        for actual in fetch_ingress_and_egress(&node, index, CLOSE) {
+            assert!(actual.ends_with("\r\n0\r\n\r\n"), "who does not take them gets none: {actual}");
         }
-        let mut trailers = node.call_h2(&node.svid("x"), HTTPS).ask(1, "GET", &format!("/v1/orders/{number}")).trailers;
+        let mut trailers = node.connect_h2(&node.svid("x"), HTTPS_PORT).round_trip(1, "GET", &format!("/v1/orders/{index}")).trailers;
         trailers.sort();
-        let got: Vec<_> = trailers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        assert_eq!(got, wanted, "{number}");
+        let actual: Vec<_> = trailers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        assert_eq!(actual, expected, "{index}");
     }
 }

@@ -11,30 +11,30 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub(crate) const NAME: &str = "service-a.t.nova";
+pub(crate) const SERVER_NAME: &str = "service-a.t.nova";
 
 /// Reads to the end of a head.
-pub(crate) async fn read_head(from: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+pub(crate) async fn read_head(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(from.read_u8().await?);
+        head.push(reader.read_u8().await?);
     }
     String::from_utf8(head).map_err(io::Error::other)
 }
 
 /// Status and body.
-pub(crate) type Answer = (u16, String);
+pub(crate) type SimpleResponse = (u16, String);
 
 /// Sends a head and reads the answer.
-pub(crate) async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), head: &str) -> io::Result<Answer> {
-    ask_on(stream, head).await.map(|(answer, _)| answer)
+pub(crate) async fn send_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), head: &str) -> io::Result<SimpleResponse> {
+    send_keep_alive_request(stream, head).await.map(|(response, _)| response)
 }
 
 /// The same, and whether the connection may be used again.
-pub(crate) async fn ask_on(
+pub(crate) async fn send_keep_alive_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     head: &str,
-) -> io::Result<(Answer, bool)> {
+) -> io::Result<(SimpleResponse, bool)> {
     stream.write_all(head.as_bytes()).await?;
     stream.flush().await?;
     let head = read_head(stream).await?;
@@ -42,8 +42,8 @@ pub(crate) async fn ask_on(
     let length = nova_testkit::header(&head, "content-length").and_then(|length| length.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await?;
-    let stays = nova_testkit::header(&head, "connection").is_none_or(|said| !said.eq_ignore_ascii_case("close"));
-    Ok(((status, String::from_utf8_lossy(&body).into_owned()), stays))
+    let keep_alive = nova_testkit::header(&head, "connection").is_none_or(|value| !value.eq_ignore_ascii_case("close"));
+    Ok(((status, String::from_utf8_lossy(&body).into_owned()), keep_alive))
 }
 
 pub(crate) async fn dial(from: &str, to: SocketAddr) -> io::Result<TcpStream> {
@@ -52,15 +52,15 @@ pub(crate) async fn dial(from: &str, to: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-pub(crate) async fn secure(tcp: TcpStream, config: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
-    TlsConnector::from(Arc::clone(config)).connect(ServerName::try_from(NAME).expect("a name"), tcp).await
+pub(crate) async fn tls_connect(tcp: TcpStream, config: &Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
+    TlsConnector::from(Arc::clone(config)).connect(ServerName::try_from(SERVER_NAME).expect("a name"), tcp).await
 }
 
 /// Says something and waits for the same.
 pub(crate) async fn echo(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<String> {
     stream.write_all(b"hello").await?;
     stream.flush().await?;
-    let mut back = [0; 5];
-    stream.read_exact(&mut back).await?;
-    Ok(String::from_utf8_lossy(&back).into_owned())
+    let mut echoed = [0; 5];
+    stream.read_exact(&mut echoed).await?;
+    Ok(String::from_utf8_lossy(&echoed).into_owned())
 }

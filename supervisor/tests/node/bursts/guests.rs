@@ -7,54 +7,54 @@ use std::sync::mpsc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::calls::{Answer, ask, ask_on, echo};
-use super::crowd::{MANY, all};
-use super::stage::{Stage, accept, answer, forever, give_back};
+use super::calls::{SimpleResponse, send_request, send_keep_alive_request, echo};
+use super::crowd::{BURST_SIZE, run_burst};
+use super::stage::{BurstFixture, accept_loop, serve_http, spawn_server, serve_echo};
 
 const GET: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
 
-fn served() -> Answer {
+fn ok_response() -> SimpleResponse {
     (200, "/v1/orders/1".to_owned())
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn a_thousand_calls_of_one_guest_to_another_workload_are_all_served() {
-    let stage = Stage::start();
-    let proxy = stage.proxy();
+fn serves_burst_to_local_workload() {
+    let fixture = BurstFixture::start();
+    let proxy = fixture.proxy();
     // The relay carries 836 at a time.
-    all("one call each", MANY, &served(), async |_, _| ask(&mut TcpStream::connect(proxy).await?, GET).await);
+    run_burst("one call each", BURST_SIZE, &ok_response(), async |_, _| send_request(&mut TcpStream::connect(proxy).await?, GET).await);
     // A pool of the app's keeps its connections, and the last ones must not wait for their end.
-    all("kept open", MANY, &served(), async |_, together| {
+    run_burst("kept open", BURST_SIZE, &ok_response(), async |_, barrier| {
         let mut tcp = TcpStream::connect(proxy).await?;
-        let (answer, stays) = ask_on(&mut tcp, GET).await?;
-        let _kept = stays.then_some(tcp);
-        together.wait().await;
-        Ok(answer)
+        let (response, keep_alive) = send_keep_alive_request(&mut tcp, GET).await?;
+        let _pooled = keep_alive.then_some(tcp);
+        barrier.wait().await;
+        Ok(response)
     });
-    stage.is_clean();
+    fixture.assert_no_failures();
 }
 
 /// A host outside that answers requests at 8080 and gives back bytes at 5432.
-fn outside(stage: &Stage) {
-    let (tell, told) = mpsc::channel();
-    let (http, bytes) = (stage.at(80, 8080), stage.at(80, 5432));
-    forever(move || async move {
+fn start_external_host(fixture: &BurstFixture) {
+    let (ready_tx, ready_rx) = mpsc::channel();
+    let (http, raw) = (fixture.address(80, 8080), fixture.address(80, 5432));
+    spawn_server(move || async move {
         let listen = async |address: SocketAddr| TcpListener::bind(address).await.expect("bound");
-        let (http, bytes) = (listen(http).await, listen(bytes).await);
-        tell.send(()).expect("somebody waits");
-        tokio::join!(accept(http, answer), accept(bytes, give_back));
+        let (http, raw) = (listen(http).await, listen(raw).await);
+        ready_tx.send(()).expect("somebody waits");
+        tokio::join!(accept_loop(http, serve_http), accept_loop(raw, serve_echo));
     });
-    told.recv().expect("it listens");
+    ready_rx.recv().expect("it listens");
 }
 
-async fn connect(proxy: SocketAddr) -> io::Result<TcpStream> {
+async fn http_connect(proxy: SocketAddr) -> io::Result<TcpStream> {
     let mut tcp = TcpStream::connect(proxy).await?;
-    let (status, why) = ask(&mut tcp, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n").await?;
-    if status == 200 { Ok(tcp) } else { Err(io::Error::other(why)) }
+    let (status, body) = send_request(&mut tcp, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n").await?;
+    if status == 200 { Ok(tcp) } else { Err(io::Error::other(body)) }
 }
 
-async fn socks(proxy: SocketAddr) -> io::Result<TcpStream> {
+async fn socks5_connect(proxy: SocketAddr) -> io::Result<TcpStream> {
     let mut tcp = TcpStream::connect(proxy).await?;
     tcp.write_all(&[5, 1, 0]).await?;
     tcp.read_exact(&mut [0; 2]).await?;
@@ -67,17 +67,17 @@ async fn socks(proxy: SocketAddr) -> io::Result<TcpStream> {
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn a_thousand_calls_of_one_guest_to_the_outside_are_all_served_in_every_way() {
-    let stage = Stage::start();
-    outside(&stage);
-    let proxy = stage.proxy();
+fn serves_burst_to_external_host() {
+    let fixture = BurstFixture::start();
+    start_external_host(&fixture);
+    let proxy = fixture.proxy();
     let get = "GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
-    let answered = (200, "/a".to_owned());
-    all("absolute form", MANY, &answered, async |_, _| ask(&mut TcpStream::connect(proxy).await?, get).await);
-    let said = "hello".to_owned();
-    all("CONNECT", MANY, &said, async |_, _| echo(&mut connect(proxy).await?).await);
-    all("SOCKS5", MANY, &said, async |_, _| echo(&mut socks(proxy).await?).await);
-    let dependency = stage.at(12, 5432);
-    all("dependency", MANY, &said, async |_, _| echo(&mut TcpStream::connect(dependency).await?).await);
-    stage.is_clean();
+    let expected = (200, "/a".to_owned());
+    run_burst("absolute form", BURST_SIZE, &expected, async |_, _| send_request(&mut TcpStream::connect(proxy).await?, get).await);
+    let echoed = "hello".to_owned();
+    run_burst("CONNECT", BURST_SIZE, &echoed, async |_, _| echo(&mut http_connect(proxy).await?).await);
+    run_burst("SOCKS5", BURST_SIZE, &echoed, async |_, _| echo(&mut socks5_connect(proxy).await?).await);
+    let dependency = fixture.address(12, 5432);
+    run_burst("dependency", BURST_SIZE, &echoed, async |_, _| echo(&mut TcpStream::connect(dependency).await?).await);
+    fixture.assert_no_failures();
 }

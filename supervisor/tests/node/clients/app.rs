@@ -4,45 +4,45 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 
-use nova_testkit::{PATIENCE, header, read_head};
+use nova_testkit::{TIMEOUT, header, read_head};
 
 /// How many calls of `/v1/orders/together` wait for each other.
-pub(crate) const TOGETHER: usize = 8;
+pub(crate) const CONCURRENT_REQUESTS: usize = 8;
 /// Length of the body that clients post.
-pub(crate) const BODY: usize = 1 << 20;
+pub(crate) const BODY_LEN: usize = 1 << 20;
 
 /// A request as it arrived.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct ReceivedRequest {
     pub(crate) head: String,
-    pub(crate) body: usize,
+    pub(crate) body_len: usize,
     /// Every byte of the body is the one that clients send.
-    pub(crate) whole: bool,
+    pub(crate) intact: bool,
 }
 
-impl Seen {
-    pub(crate) fn line(&self) -> &str {
+impl ReceivedRequest {
+    pub(crate) fn request_line(&self) -> &str {
         self.head.lines().next().unwrap_or_default()
     }
 }
 
 #[derive(Default)]
-struct State {
-    seen: Mutex<Vec<Seen>>,
+struct AppState {
+    requests: Mutex<Vec<ReceivedRequest>>,
     waiting: Mutex<usize>,
-    all_here: Condvar,
+    all_arrived: Condvar,
 }
 
-pub(crate) struct App {
+pub(crate) struct RecordingApp {
     pub(crate) port: u16,
-    state: Arc<State>,
+    state: Arc<AppState>,
 }
 
-impl App {
+impl RecordingApp {
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let port = listener.local_addr().expect("an address").port();
-        let state = Arc::<State>::default();
+        let state = Arc::<AppState>::default();
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -54,12 +54,12 @@ impl App {
         Self { port, state }
     }
 
-    pub(crate) fn seen(&self) -> Vec<Seen> {
-        self.state.seen.lock().expect("no panic").clone()
+    pub(crate) fn requests(&self) -> Vec<ReceivedRequest> {
+        self.state.requests.lock().expect("no panic").clone()
     }
 }
 
-impl State {
+impl AppState {
     fn serve(&self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut reader = BufReader::new(stream.try_clone()?);
@@ -67,75 +67,75 @@ impl State {
         loop {
             let head = read_head(&mut reader)?;
             let body = read_body(&mut reader, &head)?;
-            let whole = body.iter().enumerate().all(|(at, byte)| usize::from(*byte) == at % 251);
-            let line = head.lines().next().unwrap_or_default().to_owned();
-            self.seen.lock().expect("no panic").push(Seen { head, body: body.len(), whole });
-            writer.write_all(&self.answer(&line, &body))?;
+            let intact = body.iter().enumerate().all(|(offset, byte)| usize::from(*byte) == offset % 251);
+            let request_line = head.lines().next().unwrap_or_default().to_owned();
+            self.requests.lock().expect("no panic").push(ReceivedRequest { head, body_len: body.len(), intact });
+            writer.write_all(&self.respond(&request_line, &body))?;
         }
     }
 
-    fn answer(&self, line: &str, body: &[u8]) -> Vec<u8> {
-        let mut words = line.split(' ');
-        match (words.next().unwrap_or_default(), words.next().unwrap_or_default()) {
-            ("POST", _) => echo(body),
+    fn respond(&self, request_line: &str, body: &[u8]) -> Vec<u8> {
+        let mut parts = request_line.split(' ');
+        match (parts.next().unwrap_or_default(), parts.next().unwrap_or_default()) {
+            ("POST", _) => echo_response(body),
             ("HEAD", _) => b"HTTP/1.1 200 OK\r\nContent-Length: 1234\r\n\r\n".to_vec(),
             (_, "/v1/orders/none") => b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(),
-            (_, "/v1/orders/together") if !self.meet() => text("500 Alone", "the others did not come"),
-            _ => text("200 OK", line),
+            (_, "/v1/orders/together") if !self.wait_for_all() => text_response("500 Alone", "the others did not come"),
+            _ => text_response("200 OK", request_line),
         }
     }
 
     /// Waits until all are there; false when they do not come.
-    fn meet(&self) -> bool {
+    fn wait_for_all(&self) -> bool {
         let mut waiting = self.waiting.lock().expect("no panic");
         *waiting += 1;
-        self.all_here.notify_all();
-        let alone = |waiting: &mut usize| *waiting < TOGETHER;
-        let (waiting, _) = self.all_here.wait_timeout_while(waiting, PATIENCE, alone).expect("no panic");
-        *waiting >= TOGETHER
+        self.all_arrived.notify_all();
+        let is_incomplete = |waiting: &mut usize| *waiting < CONCURRENT_REQUESTS;
+        let (waiting, _) = self.all_arrived.wait_timeout_while(waiting, TIMEOUT, is_incomplete).expect("no panic");
+        *waiting >= CONCURRENT_REQUESTS
     }
 }
 
-fn text(status: &str, body: &str) -> Vec<u8> {
+fn text_response(status: &str, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
 }
 
 /// The same bytes in chunks, and their number in a trailer.
-fn echo(body: &[u8]) -> Vec<u8> {
-    let mut answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Length\r\n\r\n".to_vec();
+fn echo_response(body: &[u8]) -> Vec<u8> {
+    let mut response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: X-Length\r\n\r\n".to_vec();
     for chunk in body.chunks(50_000) {
-        answer.extend(format!("{:x}\r\n", chunk.len()).bytes());
-        answer.extend(chunk);
-        answer.extend(b"\r\n");
+        response.extend(format!("{:x}\r\n", chunk.len()).bytes());
+        response.extend(chunk);
+        response.extend(b"\r\n");
     }
-    answer.extend(format!("0\r\nX-Length: {}\r\n\r\n", body.len()).bytes());
-    answer
+    response.extend(format!("0\r\nX-Length: {}\r\n\r\n", body.len()).bytes());
+    response
 }
 
-fn read_body(from: &mut impl BufRead, head: &str) -> io::Result<Vec<u8>> {
+fn read_body(reader: &mut impl BufRead, head: &str) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     if header(head, "transfer-encoding").is_none() {
         let length = header(head, "content-length").map_or(Ok(0), |length| length.parse()).map_err(io::Error::other)?;
         body.resize(length, 0);
-        from.read_exact(&mut body)?;
+        reader.read_exact(&mut body)?;
         return Ok(body);
     }
     loop {
-        let size = usize::from_str_radix(line(from)?.trim(), 16).map_err(io::Error::other)?;
+        let size = usize::from_str_radix(read_line(reader)?.trim(), 16).map_err(io::Error::other)?;
         if size == 0 {
-            while !line(from)?.trim().is_empty() {}
+            while !read_line(reader)?.trim().is_empty() {}
             return Ok(body);
         }
         let start = body.len();
         body.resize(start + size, 0);
-        from.read_exact(&mut body[start..])?;
-        line(from)?;
+        reader.read_exact(&mut body[start..])?;
+        read_line(reader)?;
     }
 }
 
-fn line(from: &mut impl BufRead) -> io::Result<String> {
+fn read_line(reader: &mut impl BufRead) -> io::Result<String> {
     let mut line = String::new();
-    match from.read_line(&mut line)? {
+    match reader.read_line(&mut line)? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(line),
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use nova_testkit::programs::{Ended, GrpcApp, go_clients, installed, run};
-use nova_testkit::{Node, is};
+use nova_testkit::programs::{ProcessOutput, GrpcApp, go_clients, installed, run};
+use nova_testkit::{Node, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{EDGE, MTLS, NAME, Way, node};
+use super::stage::{EDGE_PORT, MTLS_PORT, SERVER_NAME, ClientTarget, start_node};
 
 const RULES: &str = "rules:
   - id: x-calls
@@ -50,98 +50,98 @@ const CASES: [&str; 12] = [
 /// A node whose service-a is a gRPC server with reflection, built by Go.
 fn start(program: &Path) -> (Node, GrpcApp) {
     let app = GrpcApp::start(program, "127.0.0.1:0");
-    let node = node("grpc", app.port, RULES);
+    let node = start_node("grpc", app.port, RULES);
     (node, app)
 }
 
-fn paths(lines: &[Value], field: &str) -> BTreeMap<String, usize> {
+fn count_by_field(records: &[Value], field: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
-    for line in lines {
-        *counts.entry(line[field].as_str().expect("a path").to_owned()).or_default() += 1;
+    for record in records {
+        *counts.entry(record[field].as_str().expect("a path").to_owned()).or_default() += 1;
     }
     counts
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
-fn grpc_go_passes_the_interoperability_cases_and_reads_denials_as_status_7() {
+fn grpc_go_passes_interop_cases() {
     let program = go_clients();
     let (node, app) = start(&program);
-    let way = Way { node: &node, port: MTLS, protocol: "h2" };
-    let said = run(node.dir.path(), Command::new(&program).arg("grpc").args(way.arguments())).lines();
+    let target = ClientTarget { node: &node, port: MTLS_PORT, protocol: "h2" };
+    let results = run(node.dir.path(), Command::new(&program).arg("grpc").args(target.arguments())).json_lines();
     let denials = ["denied_unary", "denied_stream"];
-    let calls: Vec<&str> = said.iter().map(|line| line["call"].as_str().expect("a call")).collect();
+    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().expect("a call")).collect();
     assert_eq!(calls, [&denials[..], &CASES, &["together"], &denials, &["after_denied"]].concat());
-    for line in &said {
-        assert!(line["error"].is_null(), "{line}");
-        if denials.contains(&line["call"].as_str().expect("a call")) {
-            assert_eq!(line["code"], 7, "{line}");
+    for result in &results {
+        assert!(result["error"].is_null(), "{result}");
+        if denials.contains(&result["call"].as_str().expect("a call")) {
+            assert_eq!(result["code"], 7, "{result}");
         }
     }
     let service = "/grpc.testing.TestService";
-    let once = |call: &str| app.calls().iter().filter(|line| line["method"] == format!("{service}/{call}")).count();
+    let call_count = |call: &str| app.calls().iter().filter(|entry| entry["method"] == format!("{service}/{call}")).count();
     // A cancelled stream ends in the app a moment after the client has gone on. One has a deadline of a millisecond, and
     // may not get that far.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
-    nova_testkit::until("all streams have ended in the app", || once("FullDuplexCall") >= 13 && cancelled());
-    node.audited_once(|line| is(line, &[("kind", "connection"), ("direction", "ingress")]));
-    let seen = app.calls();
-    assert_eq!(once("EmptyCall"), 2);
-    assert_eq!(once("UnimplementedCall") + once("HalfDuplexCall"), 0, "what is denied never arrives");
-    assert!(seen.iter().all(|call| call["deadline"] == true), "deadlines cross: {seen:#?}");
-    let by_x = |call: &Value| call["xfcc"].to_string().contains("URI=spiffe://dev.invalid/t/t/w/x");
-    assert!(seen.iter().all(by_x), "{seen:#?}");
+    nova_testkit::wait_until("all streams have ended in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
+    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
+    let received = app.calls();
+    assert_eq!(call_count("EmptyCall"), 2);
+    assert_eq!(call_count("UnimplementedCall") + call_count("HalfDuplexCall"), 0, "what is denied never arrives");
+    assert!(received.iter().all(|call| call["deadline"] == true), "deadlines cross: {received:#?}");
+    let has_x_identity = |call: &Value| call["xfcc"].to_string().contains("URI=spiffe://dev.invalid/t/t/w/x");
+    assert!(received.iter().all(has_x_identity), "{received:#?}");
     let (denied, allowed): (Vec<_>, Vec<_>) =
-        node.audit().into_iter().filter(|line| line["kind"] == "request").partition(|line| line["verdict"] == "deny");
+        node.audit_records().into_iter().filter(|record| record["kind"] == "request").partition(|record| record["verdict"] == "deny");
     // One line a call; a call that its client gave up at once may have a line and not have reached the app.
-    let (arrived, mut passed) = (paths(&seen, "method"), paths(&allowed, "path"));
+    let (arrived, mut recorded) = (count_by_field(&received, "method"), count_by_field(&allowed, "path"));
     for call in ["StreamingInputCall", "FullDuplexCall"].map(|call| format!("{service}/{call}")) {
-        let given_up = passed[&call] - arrived[&call];
-        assert!(given_up <= 1, "{call}: {passed:#?} {arrived:#?}");
-        *passed.entry(call).or_default() -= given_up;
+        let abandoned = recorded[&call] - arrived[&call];
+        assert!(abandoned <= 1, "{call}: {recorded:#?} {arrived:#?}");
+        *recorded.entry(call).or_default() -= abandoned;
     }
-    assert_eq!(arrived, passed);
+    assert_eq!(arrived, recorded);
     assert_eq!(denied.len(), 4, "{denied:#?}");
-    assert!(denied.iter().all(|line| line["grpc_status"] == 7 && line["reason"] == "l7_mismatch"), "{denied:#?}");
+    assert!(denied.iter().all(|record| record["grpc_status"] == 7 && record["reason"] == "l7_mismatch"), "{denied:#?}");
     // All of it over one connection, which denials leave alone.
-    assert!(denied.iter().chain(&allowed).all(|line| line["src"] == denied[0]["src"]), "{allowed:#?}");
+    assert!(denied.iter().chain(&allowed).all(|record| record["src"] == denied[0]["src"]), "{allowed:#?}");
 }
 
-fn curl_grpc(program: &Path, way: Way<'_>, what: &[&str]) -> Ended {
+fn run_grpcurl(program: &Path, target: ClientTarget<'_>, args: &[&str]) -> ProcessOutput {
     let mut command = Command::new(program);
-    command.args(["-max-time", "20", "-cacert", &way.file("ca.pem"), "-authority", NAME]);
-    if way.port == MTLS {
-        command.args(["-cert", &way.file("x.crt"), "-key", &way.file("x.key")]);
+    command.args(["-max-time", "20", "-cacert", &target.file("ca.pem"), "-authority", SERVER_NAME]);
+    if target.port == MTLS_PORT {
+        command.args(["-cert", &target.file("x.crt"), "-key", &target.file("x.key")]);
     }
-    command.arg(format!("{}:{}", way.address(), way.port)).args(what);
-    run(way.node.dir.path(), &mut command)
+    command.arg(format!("{}:{}", target.address(), target.port)).args(args);
+    run(target.node.dir.path(), &mut command)
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients and grpcurl"]
-fn grpcurl_lists_services_calls_what_is_allowed_and_is_denied_the_rest() {
+fn grpcurl_is_authorized_per_method() {
     let server = go_clients();
     let program = installed("grpcurl");
     let (node, app) = start(&server);
-    for port in [EDGE, MTLS] {
-        let way = Way { node: &node, port, protocol: "h2" };
-        let listed = curl_grpc(&program, way, &["list"]);
-        let services: Vec<&str> = listed.out.lines().collect();
+    for port in [EDGE_PORT, MTLS_PORT] {
+        let target = ClientTarget { node: &node, port, protocol: "h2" };
+        let listed = run_grpcurl(&program, target, &["list"]);
+        let services: Vec<&str> = listed.stdout.lines().collect();
         assert!(services.contains(&"grpc.testing.TestService"), "{listed:#?}");
-        let called = curl_grpc(&program, way, &["grpc.testing.TestService/EmptyCall"]);
-        assert_eq!(called.out.trim(), "{}", "{called:#?}");
-        let denied = curl_grpc(&program, way, &["grpc.testing.TestService/UnimplementedCall"]);
-        assert!(!denied.success && denied.err.contains("Code: PermissionDenied"), "{denied:#?}");
+        let response = run_grpcurl(&program, target, &["grpc.testing.TestService/EmptyCall"]);
+        assert_eq!(response.stdout.trim(), "{}", "{response:#?}");
+        let denied = run_grpcurl(&program, target, &["grpc.testing.TestService/UnimplementedCall"]);
+        assert!(!denied.success && denied.stderr.contains("Code: PermissionDenied"), "{denied:#?}");
     }
     // Whoever has no certificate gets no further than the handshake.
-    let stranger = Way { node: &node, port: EDGE, protocol: "h2" };
-    let to = format!("{}:{MTLS}", stranger.address());
+    let anonymous = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h2" };
+    let address = format!("{}:{MTLS_PORT}", anonymous.address());
     let mut command = Command::new(&program);
-    command.args(["-max-time", "20", "-connect-timeout", "5", "-cacert", &stranger.file("ca.pem"), "-authority", NAME]);
-    assert!(!run(node.dir.path(), command.args([to.as_str(), "list"])).success);
-    let called = |method: &str| app.calls().iter().filter(|call| call["method"] == method).count();
-    assert_eq!(called("/grpc.testing.TestService/EmptyCall"), 2);
-    assert_eq!(called("/grpc.testing.TestService/UnimplementedCall"), 0);
-    let denied = node.audited(2, |line| is(line, &[("kind", "request"), ("verdict", "deny")]));
-    assert!(denied.iter().all(|line| line["grpc_status"] == json!(7)), "{denied:#?}");
+    command.args(["-max-time", "20", "-connect-timeout", "5", "-cacert", &anonymous.file("ca.pem"), "-authority", SERVER_NAME]);
+    assert!(!run(node.dir.path(), command.args([address.as_str(), "list"])).success);
+    let call_count = |method: &str| app.calls().iter().filter(|call| call["method"] == method).count();
+    assert_eq!(call_count("/grpc.testing.TestService/EmptyCall"), 2);
+    assert_eq!(call_count("/grpc.testing.TestService/UnimplementedCall"), 0);
+    let denied = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    assert!(denied.iter().all(|record| record["grpc_status"] == json!(7)), "{denied:#?}");
 }

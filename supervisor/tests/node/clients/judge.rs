@@ -2,135 +2,135 @@
 
 use std::collections::BTreeSet;
 
-use nova_testkit::{header, is};
+use nova_testkit::{header, has_fields};
 use serde_json::{Value, json};
 
-use super::app::{App, BODY, Seen, TOGETHER};
-use super::stage::{MTLS, Way};
+use super::app::{RecordingApp, BODY_LEN, ReceivedRequest, CONCURRENT_REQUESTS};
+use super::stage::{MTLS_PORT, ClientTarget};
 
-const ASKED: &str = "/v1/orders/42?color=blue&color=%20red";
+const GET_TARGET: &str = "/v1/orders/42?color=blue&color=%20red";
 
 /// What a client can do, and what of it it can tell.
-pub(crate) struct Abilities {
+pub(crate) struct ClientFeatures {
     pub(crate) protocol: &'static str,
     /// It can wait for 100.
-    pub(crate) expects: bool,
+    pub(crate) supports_expect: bool,
     /// It says whether 100 came.
-    pub(crate) tells_continue: bool,
-    pub(crate) tells_trailers: bool,
+    pub(crate) reports_continue: bool,
+    pub(crate) reports_trailers: bool,
     /// A second way to call, with one call and one refusal.
     pub(crate) urllib: bool,
     /// Connections in all, where that is certain.
     pub(crate) connections: Option<usize>,
 }
 
-impl Default for Abilities {
+impl Default for ClientFeatures {
     fn default() -> Self {
         Self {
             protocol: "HTTP/1.1",
-            expects: true,
-            tells_continue: true,
-            tells_trailers: true,
+            supports_expect: true,
+            reports_continue: true,
+            reports_trailers: true,
             urllib: false,
             connections: None,
         }
     }
 }
 
-pub(crate) fn judge(way: Way<'_>, app: &App, can: &Abilities, said: &[Value]) {
-    let calls: Vec<&str> = said.iter().map(|line| line["call"].as_str().expect("a call")).collect();
+pub(crate) fn verify_report(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures, results: &[Value]) {
+    let calls: Vec<&str> = results.iter().map(|result| result["call"].as_str().expect("a call")).collect();
     let mut expected = vec!["get", "echo", "expect", "head", "none", "denied", "reuse", "together"];
-    expected.retain(|call| can.expects || *call != "expect");
-    expected.extend(can.urllib.then_some("urllib"));
+    expected.retain(|call| features.supports_expect || *call != "expect");
+    expected.extend(features.urllib.then_some("urllib"));
     expected.push("denied_upload");
-    assert_eq!(calls, expected, "{said:#?}");
-    for line in said {
-        what_it_says(can, line);
+    assert_eq!(calls, expected, "{results:#?}");
+    for result in results {
+        verify_result(features, result);
     }
-    what_the_app_saw(way, app, can);
-    what_the_log_says(way, app, can, said);
+    verify_app_requests(target, app, features);
+    verify_audit_log(target, app, features, results);
 }
 
-fn what_it_says(can: &Abilities, line: &Value) {
-    let has = |fields: Value| {
+fn verify_result(features: &ClientFeatures, result: &Value) {
+    let assert_fields = |fields: Value| {
         for (name, value) in fields.as_object().expect("fields") {
-            assert_eq!(&line[name], value, "{name} of {line}");
+            assert_eq!(&result[name], value, "{name} of {result}");
         }
     };
-    assert!(line["error"].is_null(), "{line}");
-    if !line["status"].is_null() {
-        has(json!({"protocol": can.protocol}));
+    assert!(result["error"].is_null(), "{result}");
+    if !result["status"].is_null() {
+        assert_fields(json!({"protocol": features.protocol}));
     }
-    match line["call"].as_str().expect("a call") {
-        "get" => has(json!({"status": 200, "body": format!("GET {ASKED} HTTP/1.1"), "type": "text/plain"})),
+    match result["call"].as_str().expect("a call") {
+        "get" => assert_fields(json!({"status": 200, "body": format!("GET {GET_TARGET} HTTP/1.1"), "type": "text/plain"})),
         call @ ("echo" | "expect") => {
-            has(json!({"status": 200, "length": BODY, "same": true}));
-            if can.tells_trailers {
-                has(json!({"trailer": BODY.to_string()}));
+            assert_fields(json!({"status": 200, "length": BODY_LEN, "same": true}));
+            if features.reports_trailers {
+                assert_fields(json!({"trailer": BODY_LEN.to_string()}));
             }
-            if can.tells_continue {
-                has(json!({"continued": call == "expect"}));
+            if features.reports_continue {
+                assert_fields(json!({"continued": call == "expect"}));
             }
         }
-        "head" => has(json!({"status": 200, "content_length": "1234", "length": 0})),
-        "none" => has(json!({"status": 204, "length": 0})),
+        "head" => assert_fields(json!({"status": 200, "content_length": "1234", "length": 0})),
+        "none" => assert_fields(json!({"status": 204, "length": 0})),
         "denied" | "denied_upload" => {
-            has(json!({"status": 403, "type": "application/problem+json", "problem_status": 403}));
+            assert_fields(json!({"status": 403, "type": "application/problem+json", "problem_status": 403}));
         }
-        "reuse" => has(json!({"statuses": vec![200; 20]})),
-        "together" => has(json!({"statuses": vec![200; TOGETHER]})),
-        "urllib" => has(json!({"statuses": [200, 403], "problem_status": 403})),
+        "reuse" => assert_fields(json!({"statuses": vec![200; 20]})),
+        "together" => assert_fields(json!({"statuses": vec![200; CONCURRENT_REQUESTS]})),
+        "urllib" => assert_fields(json!({"statuses": [200, 403], "problem_status": 403})),
         other => panic!("unknown call {other}"),
     }
 }
 
-fn what_the_app_saw(way: Way<'_>, app: &App, can: &Abilities) {
+fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures) {
     let get = |path: &str| format!("GET {path} HTTP/1.1");
-    let mut expected = vec![get(ASKED), get("/v1/orders/none"), "HEAD /v1/orders/42 HTTP/1.1".to_owned()];
-    expected.extend(vec!["POST /v1/orders/echo HTTP/1.1".to_owned(); 1 + usize::from(can.expects)]);
-    expected.extend((0..20).map(|number| get(&format!("/v1/orders/{number}"))));
-    expected.extend(vec![get("/v1/orders/together"); TOGETHER]);
-    expected.extend(can.urllib.then(|| get("/v1/orders/7")));
+    let mut expected = vec![get(GET_TARGET), get("/v1/orders/none"), "HEAD /v1/orders/42 HTTP/1.1".to_owned()];
+    expected.extend(vec!["POST /v1/orders/echo HTTP/1.1".to_owned(); 1 + usize::from(features.supports_expect)]);
+    expected.extend((0..20).map(|index| get(&format!("/v1/orders/{index}"))));
+    expected.extend(vec![get("/v1/orders/together"); CONCURRENT_REQUESTS]);
+    expected.extend(features.urllib.then(|| get("/v1/orders/7")));
     expected.sort();
-    let seen = app.seen();
-    let mut lines: Vec<&str> = seen.iter().map(Seen::line).collect();
-    lines.sort_unstable();
-    assert_eq!(lines, expected);
-    for request in &seen {
+    let requests = app.requests();
+    let mut request_lines: Vec<&str> = requests.iter().map(ReceivedRequest::request_line).collect();
+    request_lines.sort_unstable();
+    assert_eq!(request_lines, expected);
+    for request in &requests {
         let head = &request.head;
         assert_eq!(header(head, "x-forwarded-for").as_deref(), Some("127.0.0.1"), "{head}");
         let identity = header(head, "x-forwarded-client-cert");
-        assert_eq!(identity.is_some_and(|who| who.contains("URI=spiffe://dev.invalid/t/t/w/x")), way.port == MTLS);
+        assert_eq!(identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x")), target.port == MTLS_PORT);
         for name in ["upgrade", "http2-settings", "connection", "keep-alive", "expect"] {
             assert_eq!(header(head, name), None, "{name} of {head}");
         }
-        let body = if request.line().starts_with("POST") { BODY } else { 0 };
-        assert_eq!((request.body, request.whole), (body, true), "{head}");
+        let body_len = if request.request_line().starts_with("POST") { BODY_LEN } else { 0 };
+        assert_eq!((request.body_len, request.intact), (body_len, true), "{head}");
     }
 }
 
-fn what_the_log_says(way: Way<'_>, app: &App, can: &Abilities, said: &[Value]) {
-    let node = way.node;
-    let peer = (way.port == MTLS).then_some("spiffe://dev.invalid/t/t/w/x");
-    let allowed = node.audited(app.seen().len(), |line| is(line, &[("kind", "request"), ("verdict", "allow")]));
-    let refusals = 2 + usize::from(can.urllib);
-    let denied = node.audited(refusals, |line| is(line, &[("kind", "request"), ("verdict", "deny")]));
-    node.audited(allowed.len() + denied.len(), |line| line["kind"] == "request");
-    assert!(allowed.iter().all(|line| line["peer"].as_str() == peer && line["src"].is_string()), "{allowed:#?}");
-    assert!(denied.iter().all(|line| line["reason"] == "l7_mismatch" && line["status"] == 403), "{denied:#?}");
-    for refused in said.iter().filter(|line| line["call"].as_str().is_some_and(|call| call.starts_with("denied"))) {
-        assert!(denied.iter().any(|line| line["decision_id"] == refused["decision_id"]), "{refused}");
+fn verify_audit_log(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures, results: &[Value]) {
+    let node = target.node;
+    let peer = (target.port == MTLS_PORT).then_some("spiffe://dev.invalid/t/t/w/x");
+    let allowed = node.wait_for_records(app.requests().len(), |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
+    let denials = 2 + usize::from(features.urllib);
+    let denied = node.wait_for_records(denials, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    node.wait_for_records(allowed.len() + denied.len(), |record| record["kind"] == "request");
+    assert!(allowed.iter().all(|record| record["peer"].as_str() == peer && record["src"].is_string()), "{allowed:#?}");
+    assert!(denied.iter().all(|record| record["reason"] == "l7_mismatch" && record["status"] == 403), "{denied:#?}");
+    for result in results.iter().filter(|result| result["call"].as_str().is_some_and(|call| call.starts_with("denied"))) {
+        assert!(denied.iter().any(|record| record["decision_id"] == result["decision_id"]), "{result}");
     }
-    let sources = |lines: &[&Value]| {
-        lines.iter().map(|line| line["src"].as_str().expect("a source").to_owned()).collect::<BTreeSet<_>>()
+    let sources = |records: &[&Value]| {
+        records.iter().map(|record| record["src"].as_str().expect("a source").to_owned()).collect::<BTreeSet<_>>()
     };
     let all: Vec<&Value> = allowed.iter().chain(&denied).collect();
     // One after the other, a refusal among them, goes over one connection.
-    let alone = |line: &&Value| line["path"] == "/v1/orders/42" || line["path"] == "/v1/orders/19";
-    let alone: Vec<&Value> = all.iter().copied().filter(alone).collect();
-    assert!(alone.iter().any(|line| line["verdict"] == "deny"), "{alone:#?}");
-    assert_eq!(sources(&alone).len(), 1, "{alone:#?}");
-    if let Some(connections) = can.connections {
+    let is_sequential = |record: &&Value| record["path"] == "/v1/orders/42" || record["path"] == "/v1/orders/19";
+    let sequential: Vec<&Value> = all.iter().copied().filter(is_sequential).collect();
+    assert!(sequential.iter().any(|record| record["verdict"] == "deny"), "{sequential:#?}");
+    assert_eq!(sources(&sequential).len(), 1, "{sequential:#?}");
+    if let Some(connections) = features.connections {
         assert_eq!(sources(&all).len(), connections, "{:#?}", sources(&all));
     }
 }

@@ -15,131 +15,131 @@ use std::process::Command;
 
 use nova_testkit::programs::{go_clients, installed, java_program, run, script};
 
-use judge::{Abilities, judge};
-use stage::{EDGE, MTLS, PLAIN, Way};
+use judge::{ClientFeatures, verify_report};
+use stage::{EDGE_PORT, MTLS_PORT, PLAIN_PORT, ClientTarget};
 
 const HTTP2: &str = "HTTP/2.0";
 
 /// Runs one of our clients against a port and judges it.
-fn client(port: u16, protocol: &'static str, can: &Abilities, command: impl FnOnce(Way<'_>) -> Command) {
-    let (node, app) = stage::http();
-    let way = Way { node: &node, port, protocol };
-    let said = run(node.dir.path(), command(way).args(way.arguments())).lines();
-    judge(way, &app, can, &said);
+fn run_client(port: u16, protocol: &'static str, features: &ClientFeatures, command: impl FnOnce(ClientTarget<'_>) -> Command) {
+    let (node, app) = stage::start_http_node();
+    let target = ClientTarget { node: &node, port, protocol };
+    let results = run(node.dir.path(), command(target).args(target.arguments())).json_lines();
+    verify_report(target, &app, features, &results);
 }
 
-fn curl_on(port: u16, protocol: &'static str, can: &Abilities) {
+fn run_curl(port: u16, protocol: &'static str, features: &ClientFeatures) {
     let program = installed("curl");
-    let (node, app) = stage::http();
-    let way = Way { node: &node, port, protocol };
-    judge(way, &app, can, &curl::calls(&program, way));
+    let (node, app) = stage::start_http_node();
+    let target = ClientTarget { node: &node, port, protocol };
+    verify_report(target, &app, features, &curl::run_all(&program, target));
 }
 
 #[test]
 #[ignore = "interop: needs curl"]
-fn curl_calls_in_http_1_1() {
-    curl_on(MTLS, "h1", &Abilities::default());
+fn curl_http1() {
+    run_curl(MTLS_PORT, "h1", &ClientFeatures::default());
 }
 
 #[test]
 #[ignore = "interop: needs curl"]
-fn curl_calls_in_http_2() {
+fn curl_http2() {
     // One connection for all that one process does, however much at once.
-    curl_on(EDGE, "h2", &Abilities { protocol: HTTP2, connections: Some(3), ..Abilities::default() });
+    run_curl(EDGE_PORT, "h2", &ClientFeatures { protocol: HTTP2, connections: Some(3), ..ClientFeatures::default() });
 }
 
 #[test]
 #[ignore = "interop: needs curl"]
-fn curl_calls_in_http_2_without_tls() {
+fn curl_h2c() {
     let program = installed("curl");
-    let (node, app) = stage::http();
-    curl::one_by_one(&program, Way { node: &node, port: PLAIN, protocol: "h2" });
-    assert_eq!(app.seen().len(), 2);
+    let (node, app) = stage::start_http_node();
+    curl::run_separately(&program, ClientTarget { node: &node, port: PLAIN_PORT, protocol: "h2" });
+    assert_eq!(app.requests().len(), 2);
 }
 
 #[test]
 #[ignore = "interop: needs Python"]
-fn pythons_http_client_and_urllib_call_in_http_1_1() {
+fn python_http1() {
     let python = installed("python3");
-    let can = Abilities {
-        expects: false,
-        tells_continue: false,
-        tells_trailers: false,
+    let features = ClientFeatures {
+        supports_expect: false,
+        reports_continue: false,
+        reports_trailers: false,
         urllib: true,
-        ..Abilities::default()
+        ..ClientFeatures::default()
     };
-    client(MTLS, "h1", &can, |_| script(&python, "python/client.py"));
+    run_client(MTLS_PORT, "h1", &features, |_| script(&python, "python/client.py"));
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn nodes_https_calls_in_http_1_1() {
-    let node = installed("node");
-    client(MTLS, "h1", &Abilities::default(), |_| script(&node, "node/client.mjs"));
+fn nodejs_http1() {
+    let node_js = installed("node");
+    run_client(MTLS_PORT, "h1", &ClientFeatures::default(), |_| script(&node_js, "node/client.mjs"));
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn nodes_http2_calls() {
-    let node = installed("node");
-    let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
-    client(EDGE, "h2", &can, |_| script(&node, "node/client.mjs"));
+fn nodejs_http2() {
+    let node_js = installed("node");
+    let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
+    run_client(EDGE_PORT, "h2", &features, |_| script(&node_js, "node/client.mjs"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
-fn gos_net_http_calls_in_http_1_1() {
+fn go_http1() {
     let program = go_clients();
-    client(EDGE, "h1", &Abilities::default(), |_| go(&program, "http"));
+    run_client(EDGE_PORT, "h1", &ClientFeatures::default(), |_| go_command(&program, "http"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
-fn gos_net_http_calls_in_http_2() {
+fn go_http2() {
     let program = go_clients();
-    let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
-    client(MTLS, "h2", &can, |_| go(&program, "http"));
+    let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
+    run_client(MTLS_PORT, "h2", &features, |_| go_command(&program, "http"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
-fn gos_net_http_calls_in_http_2_without_tls() {
+fn go_h2c() {
     let program = go_clients();
-    let can = Abilities { protocol: HTTP2, connections: Some(1), ..Abilities::default() };
-    client(PLAIN, "h2", &can, |_| go(&program, "http"));
+    let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
+    run_client(PLAIN_PORT, "h2", &features, |_| go_command(&program, "http"));
 }
 
-fn java_can(protocol: &'static str) -> Abilities {
-    Abilities { protocol, tells_continue: false, tells_trailers: false, ..Abilities::default() }
-}
-
-#[test]
-#[ignore = "interop: needs Java"]
-fn javas_http_client_calls_in_http_1_1() {
-    let java = installed("java");
-    client(MTLS, "h1", &java_can("HTTP/1.1"), |way| java_client(&java, way));
+fn java_features(protocol: &'static str) -> ClientFeatures {
+    ClientFeatures { protocol, reports_continue: false, reports_trailers: false, ..ClientFeatures::default() }
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn javas_http_client_calls_in_http_2() {
+fn java_http1() {
     let java = installed("java");
-    client(MTLS, "h2", &java_can(HTTP2), |way| java_client(&java, way));
+    run_client(MTLS_PORT, "h1", &java_features("HTTP/1.1"), |target| java_command(&java, target));
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn javas_http_client_asks_to_upgrade_to_h2c_and_goes_on_in_http_1_1() {
+fn java_http2() {
     let java = installed("java");
-    client(PLAIN, "h2", &java_can("HTTP/1.1"), |way| java_client(&java, way));
+    run_client(MTLS_PORT, "h2", &java_features(HTTP2), |target| java_command(&java, target));
 }
 
-fn go(program: &PathBuf, part: &str) -> Command {
+#[test]
+#[ignore = "interop: needs Java"]
+fn java_h2c_upgrade_falls_back_to_http1() {
+    let java = installed("java");
+    run_client(PLAIN_PORT, "h2", &java_features("HTTP/1.1"), |target| java_command(&java, target));
+}
+
+fn go_command(program: &PathBuf, subcommand: &str) -> Command {
     let mut command = Command::new(program);
-    command.arg(part);
+    command.arg(subcommand);
     command
 }
 
-fn java_client(java: &Path, way: Way<'_>) -> Command {
-    java_program(java, &[format!("-Djdk.net.hosts.file={}", way.file("hosts"))], "java/Client.java")
+fn java_command(java: &Path, target: ClientTarget<'_>) -> Command {
+    java_program(java, &[format!("-Djdk.net.hosts.file={}", target.file("hosts"))], "java/Client.java")
 }

@@ -3,18 +3,18 @@
 use std::fs;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{Node, Plan, muxer};
+use nova_testkit::{Node, NodeOptions, muxer};
 use serde_json::json;
 
-use super::app::App;
+use super::app::RecordingApp;
 
-pub(crate) const NAME: &str = "service-a.t.nova";
+pub(crate) const SERVER_NAME: &str = "service-a.t.nova";
 /// Mutual TLS.
-pub(crate) const MTLS: u16 = 8443;
+pub(crate) const MTLS_PORT: u16 = 8443;
 /// A server certificate, TLS 1.2 as well.
-pub(crate) const EDGE: u16 = 9443;
+pub(crate) const EDGE_PORT: u16 = 9443;
 /// No TLS.
-pub(crate) const PLAIN: u16 = 8080;
+pub(crate) const PLAIN_PORT: u16 = 8080;
 
 const HTTP_RULES: &str = "rules:
   - {id: x-to-mtls, tenant: t, from: {workload: x}, to: {workload: service-a, port: mtls}, http: {methods: [GET, HEAD, POST], paths: ['/v1/orders/**']}}
@@ -23,26 +23,26 @@ const HTTP_RULES: &str = "rules:
 ";
 
 /// A node whose service-a is an HTTP/1.1 app.
-pub(crate) fn http() -> (Node, App) {
-    let app = App::start();
-    let node = node("http", app.port, HTTP_RULES);
+pub(crate) fn start_http_node() -> (Node, RecordingApp) {
+    let app = RecordingApp::start();
+    let node = start_node("http", app.port, HTTP_RULES);
     (node, app)
 }
 
 /// A node whose service-a listens on the guest's port `target`, for three ports of this protocol.
-pub(crate) fn node(protocol: &str, target: u16, rules: &str) -> Node {
+pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node {
     let ports = json!([
-        {"name": "mtls", "port": MTLS, "mode": "mtls"},
-        {"name": "edge", "port": EDGE, "mode": "tls", "tls12": true},
-        {"name": "plain", "port": PLAIN, "mode": "tcp"},
+        {"name": "mtls", "port": MTLS_PORT, "mode": "mtls"},
+        {"name": "edge", "port": EDGE_PORT, "mode": "tls", "tls12": true},
+        {"name": "plain", "port": PLAIN_PORT, "mode": "tcp"},
     ]);
-    let plan = Plan::default()
+    let plan = NodeOptions::default()
         .edit_endpoint("service-a", json!({"ports": ports}))
-        .edit_endpoint("service-a", json!({"ports": {"*": {"target_port": target, "protocol": protocol}}}));
-    let node = Node::with(Plan {
+        .edit_endpoint("service-a", json!({"ports": {"*": {"target_port": target_port, "protocol": protocol}}}));
+    let node = Node::start_with(NodeOptions {
         rules: rules.to_owned(),
         half_close: false,
-        prepare: |dir, _: &DevCa| muxer::stand_in(dir),
+        prepare: |dir, _: &DevCa| muxer::replace_guest(dir),
         ..plan
     });
     let x = node.svid("x");
@@ -51,23 +51,23 @@ pub(crate) fn node(protocol: &str, target: u16, rules: &str) -> Node {
     {
         fs::write(node.dir.path().join(file), text).expect("written");
     }
-    fs::write(node.dir.path().join("hosts"), format!("{} {NAME}\n", node.ip(21))).expect("written");
+    fs::write(node.dir.path().join("hosts"), format!("{} {SERVER_NAME}\n", node.ip(21))).expect("written");
     node
 }
 
 /// Where a client goes, and as whom.
 #[derive(Clone, Copy)]
-pub(crate) struct Way<'a> {
+pub(crate) struct ClientTarget<'a> {
     pub(crate) node: &'a Node,
     pub(crate) port: u16,
     /// `h1` or `h2`.
     pub(crate) protocol: &'static str,
 }
 
-impl Way<'_> {
+impl ClientTarget<'_> {
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.port == PLAIN { "http" } else { "https" };
-        format!("{scheme}://{NAME}:{}", self.port)
+        let scheme = if self.port == PLAIN_PORT { "http" } else { "https" };
+        format!("{scheme}://{SERVER_NAME}:{}", self.port)
     }
 
     pub(crate) fn address(&self) -> String {
@@ -81,10 +81,10 @@ impl Way<'_> {
     /// What all our clients understand.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let mut pairs = vec![("url", self.url()), ("connect", self.address()), ("protocol", self.protocol.to_owned())];
-        if self.port != PLAIN {
+        if self.port != PLAIN_PORT {
             pairs.push(("ca", self.file("ca.pem")));
         }
-        if self.port == MTLS {
+        if self.port == MTLS_PORT {
             pairs.extend([("cert", self.file("x.crt")), ("key", self.file("x.key"))]);
         }
         pairs.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()

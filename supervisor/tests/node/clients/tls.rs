@@ -5,83 +5,83 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nova_testkit::Node;
-use nova_testkit::programs::{Ended, installed, run, run_on};
+use nova_testkit::programs::{ProcessOutput, installed, run, run_with_input};
 
-use super::stage::{self, EDGE, MTLS, NAME, Way};
+use super::stage::{self, EDGE_PORT, MTLS_PORT, SERVER_NAME, ClientTarget};
 
-fn s_client(openssl: &Path, way: Way<'_>, words: &[&str]) -> Command {
+fn s_client(openssl: &Path, target: ClientTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(openssl);
-    command.args(["s_client", "-connect", &format!("{}:{}", way.address(), way.port), "-servername", NAME]);
-    command.args(["-CAfile", &way.file("ca.pem"), "-verify_return_error", "-verify_hostname", NAME]).args(words);
-    if way.port == MTLS {
-        command.args(["-cert", &way.file("x.crt"), "-key", &way.file("x.key")]);
+    command.args(["s_client", "-connect", &format!("{}:{}", target.address(), target.port), "-servername", SERVER_NAME]);
+    command.args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME]).args(args);
+    if target.port == MTLS_PORT {
+        command.args(["-cert", &target.file("x.crt"), "-key", &target.file("x.key")]);
     }
     command
 }
 
-fn ways(node: &Node) -> [(Way<'_>, &'static str); 3] {
-    let way = |port| Way { node, port, protocol: "h1" };
-    [(way(EDGE), "-tls1_2"), (way(EDGE), "-tls1_3"), (way(MTLS), "-tls1_3")]
+fn targets(node: &Node) -> [(ClientTarget<'_>, &'static str); 3] {
+    let target = |port| ClientTarget { node, port, protocol: "h1" };
+    [(target(EDGE_PORT), "-tls1_2"), (target(EDGE_PORT), "-tls1_3"), (target(MTLS_PORT), "-tls1_3")]
 }
 
-fn is_new(ended: &Ended) {
-    assert!(ended.out.contains("Verify return code: 0 (ok)"), "{ended:#?}");
-    assert!(ended.out.contains("New, TLSv1."), "{ended:#?}");
-    for sign in ["Reused, ", "session ticket", "Session ticket"] {
-        assert!(!ended.out.contains(sign), "{sign} in {ended:#?}");
+fn assert_full_handshake(output: &ProcessOutput) {
+    assert!(output.stdout.contains("Verify return code: 0 (ok)"), "{output:#?}");
+    assert!(output.stdout.contains("New, TLSv1."), "{output:#?}");
+    for marker in ["Reused, ", "session ticket", "Session ticket"] {
+        assert!(!output.stdout.contains(marker), "{marker} in {output:#?}");
     }
 }
 
 #[test]
 #[ignore = "interop: needs openssl"]
-fn openssl_cannot_take_up_a_session_that_it_saved() {
+fn openssl_cannot_resume_session() {
     let openssl = installed("openssl");
-    let (node, _app) = stage::http();
-    for (way, version) in ways(&node) {
-        let file = way.file(&format!("session{version}-{}", way.port));
-        is_new(&run(node.dir.path(), &mut s_client(&openssl, way, &[version, "-sess_out", &file])));
+    let (node, _app) = stage::start_http_node();
+    for (target, version) in targets(&node) {
+        let file = target.file(&format!("session{version}-{}", target.port));
+        assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-sess_out", &file])));
         // Nothing to save means nothing to take up.
         let saved: &[&str] = if fs::exists(&file).expect("looked") { &["-sess_in", &file] } else { &[] };
-        is_new(&run(node.dir.path(), &mut s_client(&openssl, way, &[&[version][..], saved].concat())));
-        let again = run(node.dir.path(), &mut s_client(&openssl, way, &[version, "-reconnect"]));
-        is_new(&again);
-        assert_eq!(again.out.matches("New, TLSv1.").count(), 6, "{again:#?}");
+        assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[&[version][..], saved].concat())));
+        let reconnected = run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-reconnect"]));
+        assert_full_handshake(&reconnected);
+        assert_eq!(reconnected.stdout.matches("New, TLSv1.").count(), 6, "{reconnected:#?}");
     }
 }
 
 #[test]
 #[ignore = "interop: needs openssl"]
-fn openssl_cannot_negotiate_a_connection_of_tls_1_2_again() {
+fn openssl_cannot_renegotiate_tls12() {
     let openssl = installed("openssl");
-    let (node, _app) = stage::http();
-    let way = Way { node: &node, port: EDGE, protocol: "h1" };
-    let input = way.file("renegotiate");
+    let (node, _app) = stage::start_http_node();
+    let target = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h1" };
+    let input = target.file("renegotiate");
     fs::write(&input, "R\n").expect("written");
     let input = Stdio::from(fs::File::open(&input).expect("written"));
-    let ended = run_on(input, node.dir.path(), &mut s_client(&openssl, way, &["-tls1_2"]));
-    assert!(ended.out.contains("RENEGOTIATING") || ended.err.contains("RENEGOTIATING"), "{ended:#?}");
-    assert!(!ended.success && ended.err.contains("no renegotiation"), "{ended:#?}");
+    let output = run_with_input(input, node.dir.path(), &mut s_client(&openssl, target, &["-tls1_2"]));
+    assert!(output.stdout.contains("RENEGOTIATING") || output.stderr.contains("RENEGOTIATING"), "{output:#?}");
+    assert!(!output.success && output.stderr.contains("no renegotiation"), "{output:#?}");
 }
 
 #[test]
 #[ignore = "interop: needs curl"]
-fn curl_comes_back_without_a_session_id() {
+fn curl_does_not_reuse_session_id() {
     let curl = installed("curl");
-    let (node, app) = stage::http();
-    for (port, version) in [(EDGE, "1.2"), (EDGE, "1.3"), (MTLS, "1.3")] {
-        let way = Way { node: &node, port, protocol: "h1" };
+    let (node, app) = stage::start_http_node();
+    for (port, version) in [(EDGE_PORT, "1.2"), (EDGE_PORT, "1.3"), (MTLS_PORT, "1.3")] {
+        let target = ClientTarget { node: &node, port, protocol: "h1" };
         let mut command = Command::new(&curl);
         command.args(["-q", "-sSv", "--max-time", "20", "--http1.1", "-H", "Connection: close"]);
-        command.args(["--resolve", &format!("{NAME}:{port}:{}", way.address()), "--cacert", &way.file("ca.pem")]);
+        command.args(["--resolve", &format!("{SERVER_NAME}:{port}:{}", target.address()), "--cacert", &target.file("ca.pem")]);
         command.args([&format!("--tlsv{version}"), "--tls-max", version]);
-        if port == MTLS {
-            command.args(["--cert", &way.file("x.crt"), "--key", &way.file("x.key")]);
+        if port == MTLS_PORT {
+            command.args(["--cert", &target.file("x.crt"), "--key", &target.file("x.key")]);
         }
-        let url = format!("{}/v1/orders/1", way.url());
-        let ended = run(node.dir.path(), command.args([&url, &url]));
-        assert!(ended.success && !ended.err.contains("re-using session ID"), "{ended:#?}");
-        assert_eq!(ended.err.matches("Connected to").count(), 2, "{ended:#?}");
-        assert!(ended.err.contains(&format!("TLSv{version} (")), "{ended:#?}");
+        let url = format!("{}/v1/orders/1", target.url());
+        let output = run(node.dir.path(), command.args([&url, &url]));
+        assert!(output.success && !output.stderr.contains("re-using session ID"), "{output:#?}");
+        assert_eq!(output.stderr.matches("Connected to").count(), 2, "{output:#?}");
+        assert!(output.stderr.contains(&format!("TLSv{version} (")), "{output:#?}");
     }
-    assert_eq!(app.seen().len(), 6);
+    assert_eq!(app.requests().len(), 6);
 }

@@ -1,108 +1,108 @@
 //! Every L7 case on every way out to every kind of destination: rules that hold on one way hold on all.
 
-use nova_testkit::{is, until};
+use nova_testkit::{has_fields, wait_until};
 
-use super::cases::{self, Case, Fate};
-use super::ways::{Said, Way};
-use super::world::{Target, World};
+use super::cases::{self, Case, Outcome};
+use super::ways::{TestResponse, EgressMode};
+use super::world::{Target, Fixture};
 
-fn run(target: Target) {
-    let world = World::start();
-    for way in Way::all_to(target) {
-        for case in cases::all(way, target) {
-            judge(&world, way, target, &case);
+fn run_matrix(target: Target) {
+    let fixture = Fixture::start();
+    for mode in EgressMode::all_for(target) {
+        for case in cases::all_cases(mode, target) {
+            check_case(&fixture, mode, target, &case);
         }
     }
-    until("nothing is left open", || world.node.open("x") == 0);
+    wait_until("nothing is left open", || fixture.node.open_connections("x") == 0);
 }
 
 #[test]
-fn every_case_on_every_way_to_a_host_without_tls() {
-    run(Target::Plain);
+fn enforces_rules_for_plaintext_host() {
+    run_matrix(Target::Plain);
 }
 
 #[test]
-fn every_case_on_every_way_to_a_host_with_tls_added() {
-    run(Target::Originate);
+fn enforces_rules_with_tls_origination() {
+    run_matrix(Target::Originate);
 }
 
 #[test]
-fn every_case_on_every_way_to_a_host_before_which_tls_is_answered() {
-    run(Target::Intercept);
+fn enforces_rules_with_tls_interception() {
+    run_matrix(Target::Intercept);
 }
 
 #[test]
-fn every_case_on_every_way_to_a_workload() {
-    run(Target::Workload);
+fn enforces_rules_for_workload() {
+    run_matrix(Target::Workload);
 }
 
 #[test]
-fn the_matrix_has_every_way_and_every_target_once() {
-    let ways: Vec<_> = Way::all().collect();
-    assert!(ways.iter().all(|way| ways.iter().filter(|other| other == &way).count() == 1), "{ways:?}");
-    assert_eq!((ways.len(), Target::all().count()), (11, 4));
+fn covers_every_mode_and_target() {
+    let modes: Vec<_> = EgressMode::all().collect();
+    assert!(modes.iter().all(|mode| modes.iter().filter(|other| other == &mode).count() == 1), "{modes:?}");
+    assert_eq!((modes.len(), Target::all().count()), (11, 4));
 }
 
-fn judge(world: &World, way: Way, target: Target, case: &Case<'_>) {
-    let what = format!("{} on {way:?} to {target:?}", case.name);
-    let (before, accepted) = (world.seen().len(), world.accepted());
-    let said = way.open(world, target).ask(target, &case.ask);
-    let reached = world.seen().split_off(before);
-    match &case.fate {
-        Fate::Passes(parts) => {
-            assert_eq!(said.status(), Some(200), "{what}: {said:?}");
-            let [seen] = reached.as_slice() else { panic!("{what}: reached {reached:#?}") };
-            passed(&what, parts, seen);
-            answered(&what, &said);
+fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case<'_>) {
+    let context = format!("{} on {mode:?} to {target:?}", case.name);
+    let (before, accepted) = (fixture.requests().len(), fixture.accepted());
+    let response = mode.open(fixture, target).request(target, &case.request);
+    let forwarded = fixture.requests().split_off(before);
+    match &case.expected {
+        Outcome::Forwarded(expected_parts) => {
+            assert_eq!(response.status(), Some(200), "{context}: {response:?}");
+            let [request] = forwarded.as_slice() else { panic!("{context}: reached {forwarded:#?}") };
+            assert_forwarded(&context, expected_parts, request);
+            assert_response_sanitized(&context, &response);
         }
-        Fate::Refused(status, reason) => {
-            assert_eq!(said.status(), Some(*status), "{what}: {said:?}");
-            assert!(said.text().contains(&format!("\"status\":{status}")), "{what}: {said:?}");
-            refused(world, &what, &said, reason);
-            nothing_reached(world, &what, &reached, accepted);
+        Outcome::Denied(status, reason) => {
+            assert_eq!(response.status(), Some(*status), "{context}: {response:?}");
+            assert!(response.text().contains(&format!("\"status\":{status}")), "{context}: {response:?}");
+            assert_denial_audited(fixture, &context, &response, reason);
+            assert_not_forwarded(fixture, &context, &forwarded, accepted);
         }
-        Fate::GrpcRefused(status, reason) => {
-            assert_eq!(said.status(), Some(200), "{what}: {said:?}");
-            assert_eq!(said.header("grpc-status"), Some(status.to_string()), "{what}: {said:?}");
-            refused(world, &what, &said, reason);
-            nothing_reached(world, &what, &reached, accepted);
+        Outcome::GrpcDenied(status, reason) => {
+            assert_eq!(response.status(), Some(200), "{context}: {response:?}");
+            assert_eq!(response.header("grpc-status"), Some(status.to_string()), "{context}: {response:?}");
+            assert_denial_audited(fixture, &context, &response, reason);
+            assert_not_forwarded(fixture, &context, &forwarded, accepted);
         }
-        Fate::Reset => {
-            assert!(matches!(said, Said::Nothing), "{what}: {said:?}");
-            nothing_reached(world, &what, &reached, accepted);
+        Outcome::Reset => {
+            assert!(matches!(response, TestResponse::Closed), "{context}: {response:?}");
+            assert_not_forwarded(fixture, &context, &forwarded, accepted);
         }
     }
 }
 
-fn passed(what: &str, parts: &[String], seen: &str) {
+fn assert_forwarded(context: &str, expected_parts: &[String], request: &str) {
     // What is said to a server that may not read the body is the supervisor's own.
-    let lower = seen.to_ascii_lowercase().replace("\r\nconnection: close\r\n", "\r\n");
-    assert!(!lower.contains("evil"), "{what}: {seen}");
-    assert_eq!(lower.matches("\r\nhost: ").count(), 1, "{what}: {seen}");
-    for gone in ["upgrade:", "http2-settings:", "proxy-", "keep-alive:", "connection:"] {
-        assert!(!lower.contains(gone), "{what}: {gone} in {seen}");
+    let lower = request.to_ascii_lowercase().replace("\r\nconnection: close\r\n", "\r\n");
+    assert!(!lower.contains("evil"), "{context}: {request}");
+    assert_eq!(lower.matches("\r\nhost: ").count(), 1, "{context}: {request}");
+    for stripped in ["upgrade:", "http2-settings:", "proxy-", "keep-alive:", "connection:"] {
+        assert!(!lower.contains(stripped), "{context}: {stripped} in {request}");
     }
-    for part in parts {
-        assert!(lower.contains(&part.to_ascii_lowercase()), "{what}: no {part:?} in {seen}");
+    for part in expected_parts {
+        assert!(lower.contains(&part.to_ascii_lowercase()), "{context}: no {part:?} in {request}");
     }
 }
 
 /// What a destination may say about where else it is, or in our name, does not reach the app.
-fn answered(what: &str, said: &Said) {
-    assert_eq!(said.header("x-kept").as_deref(), Some("1"), "{what}: {said:?}");
-    for gone in ["alt-svc", "x-nova-decision-id"] {
-        assert_eq!(said.header(gone), None, "{what}: {said:?}");
+fn assert_response_sanitized(context: &str, response: &TestResponse) {
+    assert_eq!(response.header("x-kept").as_deref(), Some("1"), "{context}: {response:?}");
+    for stripped in ["alt-svc", "x-nova-decision-id"] {
+        assert_eq!(response.header(stripped), None, "{context}: {response:?}");
     }
 }
 
-fn refused(world: &World, what: &str, said: &Said, reason: &str) {
-    let id = said.header("x-nova-decision-id").unwrap_or_else(|| panic!("{what}: no id in {said:?}"));
-    let line = world.node.audited_once(|line| line["decision_id"] == *id);
-    assert!(is(&line, &[("kind", "request"), ("verdict", "deny"), ("reason", reason)]), "{what}: {line}");
-    assert!(line["dest_addr"].is_null(), "{what}: something was dialled: {line}");
+fn assert_denial_audited(fixture: &Fixture, context: &str, response: &TestResponse, reason: &str) {
+    let id = response.header("x-nova-decision-id").unwrap_or_else(|| panic!("{context}: no id in {response:?}"));
+    let record = fixture.node.wait_for_record(|record| record["decision_id"] == *id);
+    assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", reason)]), "{context}: {record}");
+    assert!(record["dest_addr"].is_null(), "{context}: something was dialled: {record}");
 }
 
-fn nothing_reached(world: &World, what: &str, reached: &[String], accepted: usize) {
-    assert!(reached.is_empty(), "{what}: {reached:#?}");
-    assert_eq!(world.accepted(), accepted, "{what}: a refused request was dialled");
+fn assert_not_forwarded(fixture: &Fixture, context: &str, forwarded: &[String], accepted: usize) {
+    assert!(forwarded.is_empty(), "{context}: {forwarded:#?}");
+    assert_eq!(fixture.accepted(), accepted, "{context}: a refused request was dialled");
 }

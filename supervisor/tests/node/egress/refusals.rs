@@ -2,32 +2,32 @@
 
 use std::io::Write;
 
-use nova_testkit::{self, HTTPS, Link, Node, Plan, X, header, is, read_answer, read_head, token, until};
+use nova_testkit::{self, HTTPS_PORT, GuestStream, Node, NodeOptions, POD_X, header, has_fields, read_response, read_head, boot_token, wait_until};
 use rustls::ClientConnection;
 use serde_json::{Value, json};
 
-use super::ways::{Way, connect, named, socks_request};
-use super::world::{Target, World};
+use super::ways::{EgressMode, connect, socks_domain, socks_request};
+use super::world::{Target, Fixture};
 
-fn problem(text: &str) -> Value {
+fn parse_problem(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| panic!("no problem details: {text}"))
 }
 
 #[test]
-fn a_refusal_says_what_was_asked_who_decided_and_what_to_do() {
-    let world = World::start();
-    for way in Way::all_to(Target::Plain) {
-        let ask = super::ways::Ask {
+fn returns_problem_details() {
+    let fixture = Fixture::start();
+    for mode in EgressMode::all_for(Target::Plain) {
+        let request = super::ways::TestRequest {
             method: "DELETE",
             path: "/v1/orders/1?secret=1",
-            fields: Vec::new(),
+            headers: Vec::new(),
             host: None,
             body: "",
         };
-        let said = way.open(&world, Target::Plain).ask(Target::Plain, &ask);
-        assert_eq!(said.header("content-type").as_deref(), Some("application/problem+json"), "{way:?}: {said:?}");
-        let problem = problem(&said.text());
-        let id = said.header("x-nova-decision-id").expect("an id");
+        let response = mode.open(&fixture, Target::Plain).request(Target::Plain, &request);
+        assert_eq!(response.header("content-type").as_deref(), Some("application/problem+json"), "{mode:?}: {response:?}");
+        let problem = parse_problem(&response.text());
+        let id = response.header("x-nova-decision-id").expect("an id");
         assert_eq!(
             (&problem["status"], &problem["decision_id"]),
             (&Value::from(403), &Value::from(id.clone())),
@@ -42,81 +42,81 @@ fn a_refusal_says_what_was_asked_who_decided_and_what_to_do() {
             problem["detail"].as_str().is_some_and(|text| text.contains("ask the owner of the policy")),
             "{problem}"
         );
-        world.node.audited_once(|line| line["decision_id"] == *id);
+        fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     }
 }
 
 #[test]
-fn every_refused_tunnel_is_told_and_ends_without_a_dial() {
-    let world = World::start();
+fn denies_tunnel_without_dialing() {
+    let fixture = Fixture::start();
     for host in ["evil.test", "plain.test", "10.0.0.1"] {
-        let mut link = world.node.proxy(X);
+        let mut link = fixture.node.connect_proxy(POD_X);
         link.send(format!("CONNECT {host}:444 HTTP/1.1\r\nHost: {host}:444\r\n\r\n"));
-        let answer = read_answer(&mut link).expect("an answer");
-        assert_eq!((answer.status, answer.header("connection").as_deref()), (403, Some("close")), "{answer:?}");
-        assert_eq!(problem(&answer.text())["call"], format!("CONNECT {host}:444"));
-        assert_eq!(link.rest().expect("an end in good order"), b"");
-        let mut link = world.node.proxy(X);
-        assert_eq!(socks_request(&mut link, 1, 3, &named(host), 444), [5, 2, 0, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(link.rest().expect("an end in good order"), b"");
+        let response = read_response(&mut link).expect("an answer");
+        assert_eq!((response.status, response.header("connection").as_deref()), (403, Some("close")), "{response:?}");
+        assert_eq!(parse_problem(&response.text())["call"], format!("CONNECT {host}:444"));
+        assert_eq!(link.read_remaining().expect("an end in good order"), b"");
+        let mut link = fixture.node.connect_proxy(POD_X);
+        assert_eq!(socks_request(&mut link, 1, 3, &socks_domain(host), 444), [5, 2, 0, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(link.read_remaining().expect("an end in good order"), b"");
     }
-    let lines = world.node.audited(6, |line| is(line, &[("kind", "request"), ("reason", "no_grant")]));
-    assert!(lines.iter().all(|line| line["dest_addr"].is_null()), "{lines:#?}");
+    let records = fixture.node.wait_for_records(6, |record| has_fields(record, &[("kind", "request"), ("reason", "no_grant")]));
+    assert!(records.iter().all(|record| record["dest_addr"].is_null()), "{records:#?}");
     // Who resolves names itself learns why that does not work.
-    world.node.audited(2, |line| line["detail"] == "ip_target_no_cidr_rule");
-    assert_eq!(world.accepted(), 0);
+    fixture.node.wait_for_records(2, |record| record["detail"] == "ip_target_no_cidr_rule");
+    assert_eq!(fixture.accepted(), 0);
 }
 
 #[test]
-fn a_refused_name_is_not_even_resolved() {
+fn does_not_resolve_denied_host() {
     // Names that nobody has granted go to a resolver that would be seen to be asked: there is none, and asking it fails with
     // another reason than the refusal.
-    let world = World::start();
+    let fixture = Fixture::start();
     for (request, status) in [
         ("GET http://nobody.invalid/ HTTP/1.1\r\nHost: nobody.invalid\r\n\r\n", 403),
         ("CONNECT nobody.invalid:443 HTTP/1.1\r\nHost: nobody.invalid\r\n\r\n", 403),
     ] {
-        let mut link = world.node.proxy(X);
+        let mut link = fixture.node.connect_proxy(POD_X);
         link.send(request);
-        assert_eq!(read_answer(&mut link).expect("an answer").status, status);
+        assert_eq!(read_response(&mut link).expect("an answer").status, status);
     }
-    assert!(world.node.guest(X).dial(2, token(X), "nobody.invalid:443").is_closed());
-    let lines = world.node.audited(3, |line| is(line, &[("kind", "request"), ("verdict", "deny")]));
-    assert!(lines.iter().all(|line| line["reason"] == "no_grant" || line["reason"] == "bad_destination"), "{lines:#?}");
+    assert!(fixture.node.guest(POD_X).dial(2, boot_token(POD_X), "nobody.invalid:443").is_closed());
+    let records = fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    assert!(records.iter().all(|record| record["reason"] == "no_grant" || record["reason"] == "bad_destination"), "{records:#?}");
 }
 
 #[test]
-fn udp_is_refused_however_it_is_asked_for() {
-    let world = World::start();
+fn rejects_udp_in_every_form() {
+    let fixture = Fixture::start();
     // SOCKS: UDP ASSOCIATE and BIND.
     for command in [2, 3] {
-        let mut link = world.node.proxy(X);
+        let mut link = fixture.node.connect_proxy(POD_X);
         assert_eq!(socks_request(&mut link, command, 1, &[0; 4], 0), [5, 7, 0, 1, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(link.rest().expect("an end in good order"), b"");
+        assert_eq!(link.read_remaining().expect("an end in good order"), b"");
     }
-    world.node.audited(2, |line| is(line, &[("kind", "request"), ("reason", "unsupported"), ("method", "SOCKS5")]));
+    fixture.node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("reason", "unsupported"), ("method", "SOCKS5")]));
     // CONNECT-UDP, to the proxy and through it.
     for target in ["/.well-known/masque/udp/1.1.1.1/443/", "http://plain.test:8080/.well-known/masque/udp/1.1.1.1/443/"]
     {
-        let mut link = world.node.proxy(X);
+        let mut link = fixture.node.connect_proxy(POD_X);
         link.send(format!(
             "GET {target} HTTP/1.1\r\nHost: plain.test:8080\r\nConnection: Upgrade\r\nUpgrade: connect-udp\r\nCapsule-Protocol: ?1\r\n\r\n"
         ));
-        let answer = read_answer(&mut link).expect("an answer");
-        assert_eq!(answer.status, 400, "{answer:?}");
-        assert!(answer.text().contains("no UDP"), "{answer:?}");
+        let response = read_response(&mut link).expect("an answer");
+        assert_eq!(response.status, 400, "{response:?}");
+        assert!(response.text().contains("no UDP"), "{response:?}");
     }
-    assert_eq!(world.accepted(), 0);
+    assert_eq!(fixture.accepted(), 0);
 }
 
 /// What an app gets back that begins TLS, and the end of its connection.
-fn told(mut link: Link) -> String {
+fn send_client_hello(mut link: GuestStream) -> String {
     let name = "service-a.t.nova".try_into().expect("a name");
-    let mut client = ClientConnection::new(nova_testkit::config(None), name).expect("a client");
+    let mut client = ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("written");
     link.send(&hello);
-    let text = String::from_utf8(link.rest().expect("an end in good order")).expect("text");
+    let text = String::from_utf8(link.read_remaining().expect("an end in good order")).expect("text");
     // A TLS library reads that as what it is: no TLS.
     let error = client.read_tls(&mut text.as_bytes()).map(|_| client.process_new_packets());
     assert!(matches!(error, Ok(Err(_))), "{error:?}");
@@ -124,39 +124,39 @@ fn told(mut link: Link) -> String {
 }
 
 #[test]
-fn tls_to_a_workload_is_answered_with_the_advice_to_use_http() {
+fn rejects_app_tls_to_workload_with_hint() {
     // One rule looks at requests, the other one copies bytes.
-    let every_path = json!({"http": {"methods": ["GET"], "paths": null}});
-    let node = Node::with(Plan::default().edit_rule("x-to-a", every_path));
-    for port in [HTTPS, 7443] {
-        let mut link = node.proxy(X);
+    let any_path = json!({"http": {"methods": ["GET"], "paths": null}});
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-a", any_path));
+    for port in [HTTPS_PORT, 7443] {
+        let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT service-a.t.nova:{port} HTTP/1.1\r\nHost: a\r\n\r\n"));
         assert!(read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
-        let text = told(link);
+        let text = send_client_hello(link);
         assert!(text.starts_with("HTTP/1.1 403 Forbidden\r\n"), "{text}");
         let (head, body) = text.split_once("\r\n\r\n").expect("a head");
         assert!(
-            problem(body)["detail"].as_str().is_some_and(|text| text.contains("with http:// instead of https://")),
+            parse_problem(body)["detail"].as_str().is_some_and(|text| text.contains("with http:// instead of https://")),
             "{body}"
         );
         let id = header(head, "x-nova-decision-id").expect("an id");
-        let line = node.audited_once(|line| line["decision_id"] == *id && line["kind"] != "open");
-        assert!(is(&line, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]), "{line}");
+        let record = node.wait_for_record(|record| record["decision_id"] == *id && record["kind"] != "open");
+        assert!(has_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]), "{record}");
     }
-    until("nothing is left open", || node.open("x") == 0);
+    wait_until("nothing is left open", || node.open_connections("x") == 0);
     // To a host outside whose rules look at requests the app may well be right to use TLS: it reads an alert.
-    let world = World::start();
-    let mut link = connect(&world.node, Target::Plain);
+    let fixture = Fixture::start();
+    let mut link = connect(&fixture.node, Target::Plain);
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
-    assert_eq!(link.rest().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
-    world.node.audited_once(|line| is(line, &[("kind", "request"), ("reason", "needs_opaque_grant")]));
+    assert_eq!(link.read_remaining().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
+    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "needs_opaque_grant")]));
 }
 
 #[test]
-fn a_dependency_that_the_endpoint_does_not_have_is_named_in_the_log() {
+fn audits_undeclared_dependency() {
     let node = Node::start();
-    let mut link = node.guest(X).connect();
-    link.write_all(&nova_testkit::hello(2, false, token(X), "db.test:5432")).expect("sent");
-    let line = node.audited_once(|line| is(line, &[("reason", "bad_destination"), ("detail", "undeclared")]));
-    assert_eq!(line["fault"], "the endpoint has no dependency db.test:5432", "{line}");
+    let mut link = node.guest(POD_X).connect();
+    link.write_all(&nova_testkit::encode_hello(2, false, boot_token(POD_X), "db.test:5432")).expect("sent");
+    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "bad_destination"), ("detail", "undeclared")]));
+    assert_eq!(record["fault"], "the endpoint has no dependency db.test:5432", "{record}");
 }

@@ -3,43 +3,43 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_testkit::h2::{Event, H2, find};
-use nova_testkit::{self, Node, Upstream, X, read_answer, read_request};
+use nova_testkit::h2::{Event, H2Conn, find_field};
+use nova_testkit::{self, Node, Upstream, POD_X, read_response, read_request};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// Answers each request with its target.
-fn answer_http1(mut stream: impl Read + Write) {
+fn echo_target_http1(mut stream: impl Read + Write) {
     while let Ok(request) = read_request(&mut stream) {
         let target = request.split(' ').nth(1).unwrap_or_default();
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{target}", target.len());
-        if stream.write_all(answer.as_bytes()).and_then(|()| stream.flush()).is_err() {
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{target}", target.len());
+        if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;
         }
     }
 }
 
-fn ask(node: &Node, target: &str) -> String {
-    let mut link = node.proxy(X);
+fn forwarded_target(node: &Node, target: &str) -> String {
+    let mut link = node.connect_proxy(POD_X);
     let host = target.trim_start_matches("http://").split(['/', '?']).next().unwrap_or_default();
     link.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    read_answer(&mut link).expect("an answer").text()
+    read_response(&mut link).expect("an answer").text()
 }
 
 #[test]
-fn a_target_without_a_path_is_its_host_and_a_query() {
+fn adds_root_path_to_empty_target() {
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), answer_http1);
-    for (sent, got) in [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
+    let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), echo_target_http1);
+    for (sent, expected) in [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
     {
-        assert_eq!(ask(&node, &format!("http://plain.test:8080{sent}")), got);
+        assert_eq!(forwarded_target(&node, &format!("http://plain.test:8080{sent}")), expected);
     }
 }
 
 #[test]
-fn a_query_that_http_2_cannot_say_goes_in_http_1_to_a_host_that_speaks_both() {
+fn falls_back_to_http1_for_raw_query() {
     let node = Node::start();
-    let mut config = ServerConfig::clone(&nova_testkit::server_config(&nova_testkit::issue(
-        &node.web,
+    let mut config = ServerConfig::clone(&nova_testkit::server_config(&nova_testkit::issue_cert(
+        &node.web_ca,
         "spiffe://web/host",
         "api.test",
     )));
@@ -52,26 +52,26 @@ fn a_query_that_http_2_cannot_say_goes_in_http_1_to_a_host_that_speaks_both() {
                 return;
             }
         }
-        let speaks_http2 = server.alpn_protocol() == Some(b"h2");
+        let is_h2 = server.alpn_protocol() == Some(b"h2");
         let stream = StreamOwned::new(server, stream);
-        if !speaks_http2 {
-            return answer_http1(stream);
+        if !is_h2 {
+            return echo_target_http1(stream);
         }
-        let Ok(mut h2) = H2::server(stream) else { return };
-        while let Ok(event) = h2.event() {
+        let Ok(mut h2) = H2Conn::server(stream) else { return };
+        while let Ok(event) = h2.next_event() {
             if let Event::Headers { stream, fields, .. } = event {
-                let text = format!("{} in HTTP/2", find(&fields, ":path").unwrap_or("?"));
+                let text = format!("{} in HTTP/2", find_field(&fields, ":path").unwrap_or("?"));
                 h2.headers(stream, &[(":status", "200")], false);
                 h2.data(stream, text.as_bytes(), true);
             }
         }
     });
-    for (sent, got) in [
+    for (sent, expected) in [
         ("/v1/a?b={c}", "/v1/a?b={c} in HTTP/2"),
         ("/v1/a?b=\"c\"&<d>=`", "/v1/a?b=\"c\"&<d>=`"),
         ("/v1/`a`", "/v1/%60a%60 in HTTP/2"),
         ("/v1/a?b={c}", "/v1/a?b={c} in HTTP/2"),
     ] {
-        assert_eq!(ask(&node, &format!("http://api.test:9443{sent}")), got);
+        assert_eq!(forwarded_target(&node, &format!("http://api.test:9443{sent}")), expected);
     }
 }

@@ -3,22 +3,22 @@
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{self, Link, Node, Upstream, X, is, read_answer, read_head};
+use nova_testkit::{self, GuestStream, Node, Upstream, POD_X, has_fields, read_response, read_head};
 use rustls::ClientConnection;
 
 use super::ways::connect;
-use super::world::{Target, World};
+use super::world::{Target, Fixture};
 
-fn tunnel(node: &Node, head: &str) -> Link {
-    let mut link = node.proxy(X);
+fn open_tunnel(node: &Node, head: &str) -> GuestStream {
+    let mut link = node.connect_proxy(POD_X);
     link.send(head);
-    let answer = read_head(&mut link).expect("an answer");
-    assert!(answer.get(8..13) == Some(" 200 "), "{head:?}: {answer}");
+    let response = read_head(&mut link).expect("an answer");
+    assert!(response.get(8..13) == Some(" 200 "), "{head:?}: {response}");
     link
 }
 
 /// A server that says hello first, then echoes.
-fn talker(node: &Node) -> Upstream {
+fn start_banner_server(node: &Node) -> Upstream {
     Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
         let _ = stream.write_all(b"220 hi\r\n");
         let mut buffer = [0; 4096];
@@ -31,9 +31,9 @@ fn talker(node: &Node) -> Upstream {
 }
 
 #[test]
-fn what_clients_send_with_connect_does_not_matter() {
+fn ignores_connect_headers() {
     let node = Node::start();
-    let _upstream = talker(&node);
+    let _upstream = start_banner_server(&node);
     for head in [
         "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n",
         "CONNECT tcp.test:5432 HTTP/1.0\r\n\r\n",
@@ -41,22 +41,22 @@ fn what_clients_send_with_connect_does_not_matter() {
         "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: 127.0.0.1:3128\r\nConnection: keep-alive\r\n\r\n",
         "CONNECT TCP.test.:5432 HTTP/1.1\r\nHost: tcp.test\r\nProxy-Authorization: Basic dTpw\r\n\r\n",
     ] {
-        let mut link = tunnel(&node, head);
+        let mut link = open_tunnel(&node, head);
         let mut banner = [0; 8];
         link.read_exact(&mut banner).expect("the server speaks first");
         assert_eq!(&banner, b"220 hi\r\n");
         link.send("ping");
-        let mut back = [0; 4];
-        link.read_exact(&mut back).expect("the echo");
-        assert_eq!(&back, b"ping");
+        let mut echo = [0; 4];
+        link.read_exact(&mut echo).expect("the echo");
+        assert_eq!(&echo, b"ping");
     }
-    let lines = node.audited(5, |line| is(line, &[("kind", "open"), ("dest_host", "tcp.test")]));
-    assert_eq!(lines.iter().filter(|line| line["detail"] == "host_mismatch").count(), 1, "{lines:#?}");
-    assert!(!node.audit().iter().any(|line| line.to_string().contains("dTpw")));
+    let records = node.wait_for_records(5, |record| has_fields(record, &[("kind", "open"), ("dest_host", "tcp.test")]));
+    assert_eq!(records.iter().filter(|record| record["detail"] == "host_mismatch").count(), 1, "{records:#?}");
+    assert!(!node.audit_records().iter().any(|record| record.to_string().contains("dTpw")));
 }
 
 #[test]
-fn a_connect_that_names_no_one_destination_is_refused() {
+fn rejects_ambiguous_connect_target() {
     let node = Node::start();
     for target in [
         "www.example.com",
@@ -75,27 +75,27 @@ fn a_connect_that_names_no_one_destination_is_refused() {
         "0x7f.1:80",
         "127.1:80",
     ] {
-        let mut link = node.proxy(X);
+        let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n"));
-        let answer = read_answer(&mut link).expect("an answer");
-        assert_eq!(answer.status, 400, "{target}: {answer:?}");
-        assert_eq!(link.rest().expect("an end in good order"), b"", "{target}");
+        let response = read_response(&mut link).expect("an answer");
+        assert_eq!(response.status, 400, "{target}: {response:?}");
+        assert_eq!(link.read_remaining().expect("an end in good order"), b"", "{target}");
     }
     for target in ["[::1]:443", "[2001:db8::7]:443"] {
-        let mut link = node.proxy(X);
+        let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: x\r\n\r\n"));
-        assert_eq!(read_answer(&mut link).expect("an answer").status, 403, "{target}");
+        assert_eq!(read_response(&mut link).expect("an answer").status, 403, "{target}");
     }
     // A body, or what would be one, belongs to the tunnel.
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello");
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 400);
+    assert_eq!(read_response(&mut link).expect("an answer").status, 400);
 }
 
 #[test]
-fn requests_to_the_proxy_itself_are_refused_with_help_and_the_next_one_is_served() {
-    let world = World::start();
-    let mut link = world.node.proxy(X);
+fn rejects_non_proxy_requests_with_hint() {
+    let fixture = Fixture::start();
+    let mut link = fixture.node.connect_proxy(POD_X);
     let get = |target: &str| format!("GET {target} HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     // In one write: each is answered for itself, in order.
     let targets = [
@@ -106,87 +106,87 @@ fn requests_to_the_proxy_itself_are_refused_with_help_and_the_next_one_is_served
         "http://plain.test:8080/v1/orders/2",
     ];
     link.send(targets.map(get).concat());
-    let answers = targets.map(|_| read_answer(&mut link).expect("an answer"));
-    assert_eq!(answers.each_ref().map(|answer| answer.status), [400, 200, 400, 403, 200]);
-    assert!(answers[0].text().contains("http://host/path") && answers[2].text().contains("CONNECT host:port"));
-    assert_eq!(world.seen().len(), 2);
-    assert_eq!(world.accepted(), 1, "the connection is kept");
+    let responses = targets.map(|_| read_response(&mut link).expect("an answer"));
+    assert_eq!(responses.each_ref().map(|response| response.status), [400, 200, 400, 403, 200]);
+    assert!(responses[0].text().contains("http://host/path") && responses[2].text().contains("CONNECT host:port"));
+    assert_eq!(fixture.requests().len(), 2);
+    assert_eq!(fixture.accepted(), 1, "the connection is kept");
     // HTTP/1.0 as well, whose connection ends unless it asks otherwise.
-    let mut link = world.node.proxy(X);
+    let mut link = fixture.node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/v1/orders/3 HTTP/1.0\r\n\r\n");
-    let text = String::from_utf8(link.rest().expect("a good end")).expect("text");
+    let text = String::from_utf8(link.read_remaining().expect("a good end")).expect("text");
     assert!(text.starts_with("HTTP/1.0 200"), "{text}");
     // HTTP/2 to the proxy itself is no form that it takes.
-    let mut link = world.node.proxy(X);
+    let mut link = fixture.node.connect_proxy(POD_X);
     link.send(nova_testkit::h2::PREFACE);
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 400);
+    assert_eq!(read_response(&mut link).expect("an answer").status, 400);
 }
 
 fn client_hello(name: &str) -> Vec<u8> {
     let name = name.to_owned().try_into().expect("a name");
-    let mut client = ClientConnection::new(nova_testkit::config(None), name).expect("a client");
+    let mut client = ClientConnection::new(nova_testkit::client_config(None), name).expect("a client");
     let mut hello = Vec::new();
     client.write_tls(&mut hello).expect("written");
     hello
 }
 
 #[test]
-fn tls_that_names_another_host_or_nobody_is_closed_before_a_byte_of_it_is_sent_on() {
+fn closes_tunnel_on_sni_mismatch() {
     let node = Node::start();
-    let got = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let note = std::sync::Arc::clone(&got);
+    let received = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let sink = std::sync::Arc::clone(&received);
     let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream| {
         let mut buffer = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            note.lock().expect("no panic").extend_from_slice(&buffer[..read]);
+            sink.lock().expect("no panic").extend_from_slice(&buffer[..read]);
         }
     });
     let head = "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n";
     // Another name, none (an address has none), and a hello that never ends.
-    let endless = [vec![0x16, 3, 1, 0x3f, 0xff, 1, 0, 0xff, 0xff], vec![0; 20_000]].concat();
+    let oversized = [vec![0x16, 3, 1, 0x3f, 0xff, 1, 0, 0xff, 0xff], vec![0; 20_000]].concat();
     // A warning in front of the hello, which some servers pass over.
-    let warned = [&[0x15, 3, 1, 0, 2, 1, 90][..], &client_hello("evil.test")].concat();
-    for first in [client_hello("evil.test"), client_hello("192.0.2.1"), endless, warned] {
-        let mut link = tunnel(&node, head);
-        let _ = link.write_all(&first);
+    let alert_then_hello = [&[0x15, 3, 1, 0, 2, 1, 90][..], &client_hello("evil.test")].concat();
+    for payload in [client_hello("evil.test"), client_hello("192.0.2.1"), oversized, alert_then_hello] {
+        let mut link = open_tunnel(&node, head);
+        let _ = link.write_all(&payload);
         link.wait_closed();
     }
-    let closes = node.audited(4, |line| is(line, &[("kind", "close"), ("reason", "sni_mismatch")]));
-    assert!(closes.iter().all(|line| line["bytes_in"] == 0), "{closes:#?}");
-    assert!(got.lock().expect("no panic").is_empty());
+    let closes = node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
+    assert!(received.lock().expect("no panic").is_empty());
     // The right name goes on whole: with the CONNECT in one write, and byte by byte.
     let hello = client_hello("tcp.test");
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send([head.as_bytes(), &hello].concat());
-    nova_testkit::until("the hello arrives", || *got.lock().expect("no panic") == hello);
-    got.lock().expect("no panic").clear();
-    let mut link = tunnel(&node, head);
+    nova_testkit::wait_until("the hello arrives", || *received.lock().expect("no panic") == hello);
+    received.lock().expect("no panic").clear();
+    let mut link = open_tunnel(&node, head);
     hello.iter().for_each(|byte| link.send([*byte]));
-    nova_testkit::until("the hello arrives again", || *got.lock().expect("no panic") == hello);
+    nova_testkit::wait_until("the hello arrives again", || *received.lock().expect("no panic") == hello);
 }
 
 #[test]
-fn bytes_of_no_protocol_pass_where_the_connection_is_granted_and_nowhere_else() {
-    let world = World::start();
-    let _upstream = talker(&world.node);
-    let mut link = tunnel(&world.node, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
+fn opaque_bytes_need_opaque_grant() {
+    let fixture = Fixture::start();
+    let _upstream = start_banner_server(&fixture.node);
+    let mut link = open_tunnel(&fixture.node, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
     link.send(b"\x00\x01random");
-    let mut back = [0; 16];
-    link.read_exact(&mut back).expect("the echo");
-    assert_eq!(&back, b"220 hi\r\n\x00\x01random");
-    for first in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"*1\r\n$4\r\nPING\r\n\r\n"] {
-        let mut link = connect(&world.node, Target::Plain);
-        link.send(first);
-        let id = nova_testkit::read_answer(&mut link).expect("an answer").decision_id();
+    let mut echo = [0; 16];
+    link.read_exact(&mut echo).expect("the echo");
+    assert_eq!(&echo, b"220 hi\r\n\x00\x01random");
+    for payload in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"*1\r\n$4\r\nPING\r\n\r\n"] {
+        let mut link = connect(&fixture.node, Target::Plain);
+        link.send(payload);
+        let id = nova_testkit::read_response(&mut link).expect("an answer").decision_id();
         link.wait_closed();
-        let line = world.node.audited_once(|line| line["decision_id"] == id);
-        assert!(is(&line, &[("reason", "malformed"), ("verdict", "deny")]), "{line}");
+        let record = fixture.node.wait_for_record(|record| record["decision_id"] == id);
+        assert!(has_fields(&record, &[("reason", "malformed"), ("verdict", "deny")]), "{record}");
     }
-    assert_eq!(world.accepted(), 0);
+    assert_eq!(fixture.accepted(), 0);
     // An app that waits for its server to speak first waits in vain there, and not for ever.
     let start = Instant::now();
-    let mut link = connect(&world.node, Target::Plain);
+    let mut link = connect(&fixture.node, Target::Plain);
     link.wait_closed();
     assert!(start.elapsed() > Duration::from_secs(5), "{:?}", start.elapsed());
-    world.node.audited_once(|line| is(line, &[("kind", "request"), ("reason", "idle_timeout")]));
+    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "idle_timeout")]));
 }

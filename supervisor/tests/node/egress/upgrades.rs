@@ -2,18 +2,18 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::{Link, X, is, read_head, until};
+use nova_testkit::{GuestStream, POD_X, has_fields, read_head, wait_until};
 
 use super::ways::connect;
-use super::world::{Target, World};
+use super::world::{Target, Fixture};
 
-const SOCKETS: &str = "  - {id: sockets, tenant: t, from: {workload: x}, to: {external: ws.test, port: 8081, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/chat']}, tls: none, upgrade: [websocket]}\n";
+const WEBSOCKET_RULE: &str = "  - {id: sockets, tenant: t, from: {workload: x}, to: {external: ws.test, port: 8081, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/chat']}, tls: none, upgrade: [websocket]}\n";
 const HANDSHAKE: &str = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-fn world() -> (World, nova_testkit::Upstream) {
-    let world = World::with(SOCKETS, &[("ws.test", "NET.80")]);
-    let upstream = nova_testkit::Upstream::start(&format!("{}:8081", world.node.ip(80)), |mut stream| {
+fn start_websocket_server() -> (Fixture, nova_testkit::Upstream) {
+    let fixture = Fixture::with(WEBSOCKET_RULE, &[("ws.test", "NET.80")]);
+    let upstream = nova_testkit::Upstream::start(&format!("{}:8081", fixture.node.ip(80)), |mut stream| {
         let Ok(head) = read_head(&mut stream) else { return };
         assert!(head.to_ascii_lowercase().contains("upgrade: websocket\r\n"), "{head}");
         // The first frame comes glued to the 101.
@@ -27,66 +27,66 @@ fn world() -> (World, nova_testkit::Upstream) {
             }
         }
     });
-    (world, upstream)
+    (fixture, upstream)
 }
 
-fn carries(link: &mut Link) {
+fn assert_upgraded(link: &mut GuestStream) {
     let head = read_head(link).expect("an answer");
     assert!(head.starts_with("HTTP/1.1 101"), "{head}");
-    let mut first = [0; 10];
-    link.read_exact(&mut first).expect("the first frame and the echo");
-    assert_eq!(&first, b"firstearly");
+    let mut frames = [0; 10];
+    link.read_exact(&mut frames).expect("the first frame and the echo");
+    assert_eq!(&frames, b"firstearly");
 }
 
 #[test]
-fn a_granted_websocket_carries_frames_that_come_with_the_heads() {
-    let (world, upstream) = world();
-    let [link, other] = ["http", "WS"].map(|scheme| {
-        let mut link = world.node.proxy(X);
+fn relays_early_websocket_frames() {
+    let (fixture, upstream) = start_websocket_server();
+    let [link, ws_link] = ["http", "WS"].map(|scheme| {
+        let mut link = fixture.node.connect_proxy(POD_X);
         link.send(format!("GET {scheme}://ws.test:8081/chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
-        carries(&mut link);
+        assert_upgraded(&mut link);
         link
     });
-    let mut inside = world.node.proxy(X);
-    inside.send("CONNECT ws.test:8081 HTTP/1.1\r\nHost: ws.test:8081\r\n\r\n");
-    assert!(read_head(&mut inside).expect("an answer").starts_with("HTTP/1.1 200"));
-    inside.send(format!("GET /chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
-    carries(&mut inside);
+    let mut tunnel = fixture.node.connect_proxy(POD_X);
+    tunnel.send("CONNECT ws.test:8081 HTTP/1.1\r\nHost: ws.test:8081\r\n\r\n");
+    assert!(read_head(&mut tunnel).expect("an answer").starts_with("HTTP/1.1 200"));
+    tunnel.send(format!("GET /chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
+    assert_upgraded(&mut tunnel);
     assert_eq!(upstream.accepted(), 3);
-    for mut link in [link, other, inside] {
+    for mut link in [link, ws_link, tunnel] {
         link.finish();
-        assert_eq!(link.rest().expect("a good end"), b"");
+        assert_eq!(link.read_remaining().expect("a good end"), b"");
     }
-    let lines = world.node.audited(3, |line| is(line, &[("kind", "close"), ("rule", "sockets")]));
+    let records = fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("rule", "sockets")]));
     assert!(
-        lines.iter().all(|line| is(line, &[("close", "done"), ("method", "GET"), ("path", "/chat")])),
-        "{lines:#?}"
+        records.iter().all(|record| has_fields(record, &[("close", "done"), ("method", "GET"), ("path", "/chat")])),
+        "{records:#?}"
     );
-    assert!(lines.iter().all(|line| line["bytes_in"] == 5 && line["bytes_out"] == 10), "{lines:#?}");
+    assert!(records.iter().all(|record| record["bytes_in"] == 5 && record["bytes_out"] == 10), "{records:#?}");
     // What goes on ends with its grant.
-    let mut link = world.node.proxy(X);
+    let mut link = fixture.node.connect_proxy(POD_X);
     link.send(format!("GET http://ws.test:8081/chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
-    carries(&mut link);
-    world.node.publish(nova_testkit::RULES);
+    assert_upgraded(&mut link);
+    fixture.node.publish(nova_testkit::RULES);
     link.wait_closed();
-    world.node.audited_once(|line| is(line, &[("kind", "close"), ("close", "policy_revoked")]));
-    until("nothing is left open", || world.node.open("x") == 0);
+    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
+    wait_until("nothing is left open", || fixture.node.open_connections("x") == 0);
 }
 
 #[test]
-fn a_client_that_offers_h2c_with_every_request_is_answered_in_http_1_1() {
-    let world = World::start();
+fn ignores_h2c_upgrade_offer() {
+    let fixture = Fixture::start();
     let offer = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n";
-    let mut link = world.node.proxy(X);
-    let mut inside = connect(&world.node, Target::Plain);
+    let mut link = fixture.node.connect_proxy(POD_X);
+    let mut tunnel = connect(&fixture.node, Target::Plain);
     for number in 0..3 {
         link.send(format!(
             "GET http://plain.test:8080/v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"
         ));
-        assert_eq!(nova_testkit::read_answer(&mut link).expect("an answer").status, 200);
-        inside.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
-        assert_eq!(nova_testkit::read_answer(&mut inside).expect("an answer").status, 200);
+        assert_eq!(nova_testkit::read_response(&mut link).expect("an answer").status, 200);
+        tunnel.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
+        assert_eq!(nova_testkit::read_response(&mut tunnel).expect("an answer").status, 200);
     }
-    let seen = world.seen().concat().to_ascii_lowercase();
-    assert!(!seen.contains("upgrade") && !seen.contains("http2-settings"), "{seen}");
+    let requests = fixture.requests().concat().to_ascii_lowercase();
+    assert!(!requests.contains("upgrade") && !requests.contains("http2-settings"), "{requests}");
 }

@@ -3,17 +3,17 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_testkit::h2::{H2, Reply};
-use nova_testkit::{Answer, Link, Node, X, read_answer_to, read_head, token};
+use nova_testkit::h2::{H2Conn, H2Response};
+use nova_testkit::{HttpResponse, GuestStream, Node, POD_X, read_response_with, read_head, boot_token};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::world::{Target, World};
+use super::world::{Target, Fixture};
 
 /// A way out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum EgressMode {
     /// `GET http://host/path` to the proxy port.
     AbsoluteForm,
     /// HTTP/1.1 inside a CONNECT.
@@ -38,10 +38,10 @@ pub(crate) enum Way {
     InterceptedH2,
 }
 
-impl Way {
+impl EgressMode {
     /// Every one of them: a new way that is not given its place here does not compile.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        std::iter::successors(Some(Self::AbsoluteForm), |way| match way {
+        std::iter::successors(Some(Self::AbsoluteForm), |mode| match mode {
             Self::AbsoluteForm => Some(Self::ConnectPlaintext),
             Self::ConnectPlaintext => Some(Self::ConnectH2),
             Self::ConnectH2 => Some(Self::Socks5),
@@ -57,8 +57,8 @@ impl Way {
     }
 
     /// The ways that there are to `target`.
-    pub(crate) fn all_to(target: Target) -> impl Iterator<Item = Self> {
-        Self::all().filter(move |way| match way {
+    pub(crate) fn all_for(target: Target) -> impl Iterator<Item = Self> {
+        Self::all().filter(move |mode| match mode {
             Self::Intercepted | Self::InterceptedH2 => target == Target::Intercept,
             _ => true,
         })
@@ -77,49 +77,49 @@ impl Way {
     }
 
     /// A fresh connection to `target` on which requests can be sent.
-    pub(crate) fn open(self, world: &World, target: Target) -> Client {
-        let node = &world.node;
-        let dependency = || node.guest(X).dial(2, token(X), &target.authority());
-        let socket = || node.guest(X).dial(4, token(X), "egress.sock");
+    pub(crate) fn open(self, fixture: &Fixture, target: Target) -> Client {
+        let node = &fixture.node;
+        let dependency = || node.guest(POD_X).dial(2, boot_token(POD_X), &target.authority());
+        let socket = || node.guest(POD_X).dial(4, boot_token(POD_X), "egress.sock");
         match self {
-            Self::AbsoluteForm => Client::absolute(node.proxy(X), target),
-            Self::ConnectPlaintext => Client::inside(connect(node, target)),
+            Self::AbsoluteForm => Client::absolute_form(node.connect_proxy(POD_X), target),
+            Self::ConnectPlaintext => Client::origin_form(connect(node, target)),
             Self::ConnectH2 => Client::http2(connect(node, target)),
-            Self::Socks5 => Client::inside(socks(node, target)),
-            Self::Socks5H2 => Client::http2(socks(node, target)),
-            Self::Dependency => Client::inside(dependency()),
+            Self::Socks5 => Client::origin_form(connect_socks(node, target)),
+            Self::Socks5H2 => Client::http2(connect_socks(node, target)),
+            Self::Dependency => Client::origin_form(dependency()),
             Self::DependencyH2 => Client::http2(dependency()),
-            Self::Socket => Client::absolute(socket(), target),
+            Self::Socket => Client::absolute_form(socket(), target),
             Self::SocketH2 => Client::http2(socket()),
-            Self::Intercepted => Client::inside(tls(world, target, b"http/1.1")),
-            Self::InterceptedH2 => Client::http2(tls(world, target, b"h2")),
+            Self::Intercepted => Client::origin_form(connect_tls(fixture, target, b"http/1.1")),
+            Self::InterceptedH2 => Client::http2(connect_tls(fixture, target, b"h2")),
         }
     }
 }
 
 /// TLS of the app inside a CONNECT, which trusts what its guest was told to trust.
-fn tls(world: &World, target: Target, protocol: &[u8]) -> StreamOwned<ClientConnection, Link> {
+fn connect_tls(fixture: &Fixture, target: Target, alpn: &[u8]) -> StreamOwned<ClientConnection, GuestStream> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(world.trust.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(fixture.trust_pem.as_bytes()) {
         roots.add(certificate.expect("a certificate")).expect("a root");
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().expect("versions");
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![protocol.to_vec()];
+    config.alpn_protocols = vec![alpn.to_vec()];
     let name = target.host().try_into().expect("a name");
     let mut client = ClientConnection::new(Arc::new(config), name).expect("a client");
-    let mut link = connect(&world.node, target);
+    let mut link = connect(&fixture.node, target);
     while client.is_handshaking() {
         client.complete_io(&mut link).expect("a handshake");
     }
-    assert_eq!(client.alpn_protocol(), Some(protocol));
+    assert_eq!(client.alpn_protocol(), Some(alpn));
     StreamOwned::new(client, link)
 }
 
 /// A CONNECT that was answered with 200.
-pub(crate) fn connect(node: &Node, target: Target) -> Link {
-    let mut link = node.proxy(X);
+pub(crate) fn connect(node: &Node, target: Target) -> GuestStream {
+    let mut link = node.connect_proxy(POD_X);
     let authority = target.authority();
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
     let head = read_head(&mut link).expect("an answer");
@@ -127,27 +127,27 @@ pub(crate) fn connect(node: &Node, target: Target) -> Link {
     link
 }
 
-fn socks(node: &Node, target: Target) -> Link {
-    let mut link = node.proxy(X);
-    let reply = socks_request(&mut link, 1, 3, &named(target.host()), target.port());
+fn connect_socks(node: &Node, target: Target) -> GuestStream {
+    let mut link = node.connect_proxy(POD_X);
+    let reply = socks_request(&mut link, 1, 3, &socks_domain(target.host()), target.port());
     assert_eq!(reply[1], 0, "{reply:?}");
     link
 }
 
 /// A name as SOCKS5 carries it.
-pub(crate) fn named(host: &str) -> Vec<u8> {
+pub(crate) fn socks_domain(host: &str) -> Vec<u8> {
     let mut bytes = vec![u8::try_from(host.len()).expect("short")];
     bytes.extend(host.bytes());
     bytes
 }
 
 /// Negotiates, asks, and gives the whole reply, which is that of the greeting alone if nothing else comes.
-pub(crate) fn socks_request(link: &mut Link, command: u8, kind: u8, address: &[u8], port: u16) -> Vec<u8> {
+pub(crate) fn socks_request(link: &mut GuestStream, command: u8, address_type: u8, address: &[u8], port: u16) -> Vec<u8> {
     link.send([5, 1, 0]);
-    let mut chosen = [0; 2];
-    link.read_exact(&mut chosen).expect("a choice");
-    assert_eq!(chosen, [5, 0]);
-    let mut request = vec![5, command, 0, kind];
+    let mut selected_method = [0; 2];
+    link.read_exact(&mut selected_method).expect("a choice");
+    assert_eq!(selected_method, [5, 0]);
+    let mut request = vec![5, command, 0, address_type];
     request.extend(address);
     request.extend(port.to_be_bytes());
     link.send(request);
@@ -158,11 +158,11 @@ pub(crate) fn socks_request(link: &mut Link, command: u8, kind: u8, address: &[u
 
 /// A request as a test words it, before it is put into the form of a way.
 #[derive(Debug, Clone)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct TestRequest<'a> {
     pub(crate) method: &'a str,
     pub(crate) path: &'a str,
     /// Lines of the head but Host, in this order.
-    pub(crate) fields: Vec<(&'a str, &'a str)>,
+    pub(crate) headers: Vec<(&'a str, &'a str)>,
     /// Another Host, or `:authority`, than that of the target.
     pub(crate) host: Option<&'a str>,
     pub(crate) body: &'a str,
@@ -170,35 +170,35 @@ pub(crate) struct Ask<'a> {
 
 /// What came back.
 #[derive(Debug)]
-pub(crate) enum Said {
-    Http1(Answer),
-    Http2(Reply),
+pub(crate) enum TestResponse {
+    Http1(HttpResponse),
+    Http2(H2Response),
     /// The connection, or the stream, ended without an answer.
-    Nothing,
+    Closed,
 }
 
-impl Said {
+impl TestResponse {
     pub(crate) fn status(&self) -> Option<u16> {
         match self {
-            Self::Http1(answer) => Some(answer.status),
+            Self::Http1(response) => Some(response.status),
             Self::Http2(reply) => Some(reply.status()),
-            Self::Nothing => None,
+            Self::Closed => None,
         }
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<String> {
         match self {
-            Self::Http1(answer) => answer.header(name),
+            Self::Http1(response) => response.header(name),
             Self::Http2(reply) => reply.get(name).map(ToOwned::to_owned),
-            Self::Nothing => None,
+            Self::Closed => None,
         }
     }
 
     pub(crate) fn text(&self) -> String {
         match self {
-            Self::Http1(answer) => answer.text(),
+            Self::Http1(response) => response.text(),
             Self::Http2(reply) => reply.text(),
-            Self::Nothing => String::new(),
+            Self::Closed => String::new(),
         }
     }
 }
@@ -211,48 +211,48 @@ impl<T: Read + Write> Io for T {}
 /// A connection on which an app asks.
 pub(crate) enum Client {
     Http1 { io: Box<dyn Io>, prefix: String },
-    Http2(Box<H2<Box<dyn Io>>>),
+    Http2(Box<H2Conn<Box<dyn Io>>>),
 }
 
 impl Client {
-    fn absolute(io: impl Io + 'static, target: Target) -> Self {
+    fn absolute_form(io: impl Io + 'static, target: Target) -> Self {
         Self::Http1 { io: Box::new(io), prefix: format!("http://{}", target.authority()) }
     }
 
-    fn inside(io: impl Io + 'static) -> Self {
+    fn origin_form(io: impl Io + 'static) -> Self {
         Self::Http1 { io: Box::new(io), prefix: String::new() }
     }
 
     fn http2(io: impl Io + 'static) -> Self {
-        Self::Http2(Box::new(H2::client(Box::new(io))))
+        Self::Http2(Box::new(H2Conn::client(Box::new(io))))
     }
 
     /// Sends a request, the first one of the connection, and reads all of its answer.
-    pub(crate) fn ask(&mut self, target: Target, ask: &Ask<'_>) -> Said {
+    pub(crate) fn request(&mut self, target: Target, request: &TestRequest<'_>) -> TestResponse {
         let authority = target.authority();
-        let host = ask.host.unwrap_or(&authority);
+        let host = request.host.unwrap_or(&authority);
         match self {
             Self::Http1 { io, prefix } => {
-                let fields: String = ask.fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-                let Ask { method, path, body, .. } = ask;
-                let head = format!("{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n{body}");
+                let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+                let TestRequest { method, path, body, .. } = request;
+                let message = format!("{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
                 // Whoever refuses the head may be gone before it has all of it.
-                let _ = io.write_all(head.as_bytes()).and_then(|()| io.flush());
-                read_answer_to(io, ask.method == "HEAD").map_or(Said::Nothing, Said::Http1)
+                let _ = io.write_all(message.as_bytes()).and_then(|()| io.flush());
+                read_response_with(io, request.method == "HEAD").map_or(TestResponse::Closed, TestResponse::Http1)
             }
             Self::Http2(h2) => {
                 let mut fields =
-                    vec![(":method", ask.method), (":scheme", "http"), (":authority", host), (":path", ask.path)];
-                let lower: Vec<_> =
-                    ask.fields.iter().map(|(name, value)| (name.to_ascii_lowercase(), *value)).collect();
-                fields.extend(lower.iter().map(|(name, value)| (name.as_str(), *value)));
-                h2.headers(1, &fields, ask.body.is_empty());
-                if !ask.body.is_empty() {
-                    h2.data(1, ask.body.as_bytes(), true);
+                    vec![(":method", request.method), (":scheme", "http"), (":authority", host), (":path", request.path)];
+                let lowercased: Vec<_> =
+                    request.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), *value)).collect();
+                fields.extend(lowercased.iter().map(|(name, value)| (name.as_str(), *value)));
+                h2.headers(1, &fields, request.body.is_empty());
+                if !request.body.is_empty() {
+                    h2.data(1, request.body.as_bytes(), true);
                 }
-                match h2.try_reply(1) {
-                    Ok(reply) if !reply.fields.is_empty() => Said::Http2(reply),
-                    _ => Said::Nothing,
+                match h2.try_read_response(1) {
+                    Ok(reply) if !reply.fields.is_empty() => TestResponse::Http2(reply),
+                    _ => TestResponse::Closed,
                 }
             }
         }

@@ -4,19 +4,19 @@ use std::io::Read;
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{Event, H2, find};
-use nova_testkit::{self, A, HTTPS, Node, Plan, Shared, Upstream, X, read_request, token};
+use nova_testkit::h2::{Event, H2Conn, find_field};
+use nova_testkit::{self, POD_A, HTTPS_PORT, Node, NodeOptions, Shared, Upstream, POD_X, read_request, boot_token};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 /// What decides on requests to every target. `/v1/files/**` is granted to nobody.
-const HTTP: &str = "http: {methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}";
+const HTTP_GRANT: &str = "http: {methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}";
 
 /// One more of all targets but the first.
-const SLASH: &str = "http: {methods: [GET], paths: ['/*'], encoded_slash: true}";
+const SLASH_GRANT: &str = "http: {methods: [GET], paths: ['/*'], encoded_slash: true}";
 
 /// Fields that no app must see of its destination, in every answer.
-const HOP: &str = "Alt-Svc: h3=\":443\"\r\nX-Nova-Decision-Id: evil\r\nX-Kept: 1\r\n";
+const RESPONSE_HEADERS: &str = "Alt-Svc: h3=\":443\"\r\nX-Nova-Decision-Id: evil\r\nX-Kept: 1\r\n";
 
 /// A destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Target {
             Self::Plain => 8080,
             Self::Originate => 9443,
             Self::Intercept => 9444,
-            Self::Workload => HTTPS,
+            Self::Workload => HTTPS_PORT,
         }
     }
 
@@ -71,28 +71,28 @@ impl Target {
 }
 
 /// A node whose guest may call every target, and what these saw.
-pub(crate) struct World {
+pub(crate) struct Fixture {
     pub(crate) node: Node,
-    seen: Shared<Vec<String>>,
+    requests: Shared<Vec<String>>,
     upstreams: [Upstream; 3],
     /// What the guest is told to trust.
-    pub(crate) trust: String,
+    pub(crate) trust_pem: String,
 }
 
-impl World {
+impl Fixture {
     pub(crate) fn start() -> Self {
         Self::with("", &[])
     }
 
     /// The same with more rules, and more names.
-    pub(crate) fn with(more: &str, hosts: &[(&str, &str)]) -> Self {
+    pub(crate) fn with(extra_rules: &str, hosts: &[(&str, &str)]) -> Self {
         let dependencies: Vec<_> = Target::all()
             .map(|target| {
                 let guest_ip = format!("127.0.1.{}", 10 + target as u8);
                 json!({"host": target.host(), "port": target.port(), "guest_ip": guest_ip})
             })
             .collect();
-        let plan = Plan::default().edit_endpoint("x", json!({"dependencies": dependencies}));
+        let plan = NodeOptions::default().edit_endpoint("x", json!({"dependencies": dependencies}));
         let hosts = hosts
             .iter()
             .chain(&[("look.test", "NET.80")])
@@ -100,19 +100,19 @@ impl World {
             .collect();
         // Each denial is looked for in the log.
         let audit = "denials_per_second = 1000000";
-        let node = Node::with(Plan { rules: format!("{}{more}", rules()), hosts, audit, ..plan });
-        let seen: Shared<Vec<String>> = Arc::default();
-        let over_tls = |target| with_tls(&node, target, &seen);
-        let upstreams = [plain(&node, &seen), over_tls(Target::Originate), over_tls(Target::Intercept)];
-        let trust = trust(&node);
-        let note = Arc::clone(&seen);
-        node.guest(A).serve(move |link, _| answer_http1(link, &note));
-        Self { node, seen, upstreams, trust }
+        let node = Node::start_with(NodeOptions { rules: format!("{}{extra_rules}", rules()), hosts, audit, ..plan });
+        let requests: Shared<Vec<String>> = Arc::default();
+        let start_tls = |target| start_tls_upstream(&node, target, &requests);
+        let upstreams = [start_plain_upstream(&node, &requests), start_tls(Target::Originate), start_tls(Target::Intercept)];
+        let trust_pem = fetch_trust_bundle(&node);
+        let log = Arc::clone(&requests);
+        node.guest(POD_A).serve(move |link, _| serve_http1(link, &log));
+        Self { node, requests, upstreams, trust_pem }
     }
 
     /// Every request that reached a target, head and body; of HTTP/2 in the form of HTTP/1.
-    pub(crate) fn seen(&self) -> Vec<String> {
-        self.seen.lock().expect("no panic").clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("no panic").clone()
     }
 
     /// Connections that the hosts outside accepted.
@@ -126,52 +126,52 @@ fn rules() -> String {
         "
 external_cas: [{{name: web-ca, pem_file: web-ca.pem}}]
 rules:
-  - {{id: to-plain, tenant: t, from: {{workload: x}}, to: {{external: plain.test, port: 8080, addresses: [NET.80/32]}}, {HTTP}, tls: none}}
-  - {{id: to-api, tenant: t, from: {{workload: x}}, to: {{external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}}, {HTTP}}}
-  - {{id: slash-api, tenant: t, from: {{workload: x}}, to: {{external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}}, {SLASH}}}
-  - {{id: to-look, tenant: t, from: {{workload: x}}, to: {{external: look.test, port: 9444, ca: web-ca, addresses: [NET.80/32]}}, {HTTP}, tls: intercept}}
-  - {{id: slash-look, tenant: t, from: {{workload: x}}, to: {{external: look.test, port: 9444, ca: web-ca, addresses: [NET.80/32]}}, {SLASH}, tls: intercept}}
-  - {{id: to-a, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, {HTTP}}}
-  - {{id: slash-a, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, {SLASH}}}
+  - {{id: to-plain, tenant: t, from: {{workload: x}}, to: {{external: plain.test, port: 8080, addresses: [NET.80/32]}}, {HTTP_GRANT}, tls: none}}
+  - {{id: to-api, tenant: t, from: {{workload: x}}, to: {{external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}}, {HTTP_GRANT}}}
+  - {{id: slash-api, tenant: t, from: {{workload: x}}, to: {{external: api.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}}, {SLASH_GRANT}}}
+  - {{id: to-look, tenant: t, from: {{workload: x}}, to: {{external: look.test, port: 9444, ca: web-ca, addresses: [NET.80/32]}}, {HTTP_GRANT}, tls: intercept}}
+  - {{id: slash-look, tenant: t, from: {{workload: x}}, to: {{external: look.test, port: 9444, ca: web-ca, addresses: [NET.80/32]}}, {SLASH_GRANT}, tls: intercept}}
+  - {{id: to-a, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, {HTTP_GRANT}}}
+  - {{id: slash-a, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, {SLASH_GRANT}}}
   - {{id: to-tcp, tenant: t, from: {{workload: x}}, to: {{external: tcp.test, port: 5432, addresses: [NET.80/32]}}}}
-  - {{id: b-to-a, tenant: t, from: {{workload: x}}, to: {{workload: b, port: https}}, {HTTP}}}
+  - {{id: b-to-a, tenant: t, from: {{workload: x}}, to: {{workload: b, port: https}}, {HTTP_GRANT}}}
 "
     )
 }
 
-fn plain(node: &Node, seen: &Shared<Vec<String>>) -> Upstream {
-    let seen = Arc::clone(seen);
+fn start_plain_upstream(node: &Node, requests: &Shared<Vec<String>>) -> Upstream {
+    let requests = Arc::clone(requests);
     Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| {
-        if is_http2(&stream) { answer_http2(stream, &seen) } else { answer_http1(stream, &seen) }
+        if is_http2(&stream) { serve_http2(stream, &requests) } else { serve_http1(stream, &requests) }
     })
 }
 
-fn with_tls(node: &Node, target: Target, seen: &Shared<Vec<String>>) -> Upstream {
-    let config = nova_testkit::server_config(&nova_testkit::issue(&node.web, "spiffe://web/host", target.host()));
-    let seen = Arc::clone(seen);
+fn start_tls_upstream(node: &Node, target: Target, requests: &Shared<Vec<String>>) -> Upstream {
+    let config = nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/host", target.host()));
+    let requests = Arc::clone(requests);
     Upstream::start(&format!("{}:{}", node.ip(80), target.port()), move |stream| {
         let server = ServerConnection::new(Arc::clone(&config)).expect("a server");
-        answer_http1(StreamOwned::new(server, stream), &seen);
+        serve_http1(StreamOwned::new(server, stream), &requests);
     })
 }
 
 /// Asks as the guest does when it starts.
-fn trust(node: &Node) -> String {
-    let mut link = node.guest(X).dial(6, token(X), "");
-    let mut head = [0; 4];
-    link.read_exact(&mut head).expect("a length");
-    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(head)).expect("short")];
+fn fetch_trust_bundle(node: &Node) -> String {
+    let mut link = node.guest(POD_X).dial(6, boot_token(POD_X), "");
+    let mut length = [0; 4];
+    link.read_exact(&mut length).expect("a length");
+    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).expect("short")];
     link.read_exact(&mut pem).expect("a bundle");
     String::from_utf8(pem).expect("text")
 }
 
 fn is_http2(stream: &TcpStream) -> bool {
-    let mut first = [0; 4];
-    while let Ok(read @ 1..) = stream.peek(&mut first) {
-        if !b"PRI ".starts_with(&first[..read]) {
+    let mut prefix = [0; 4];
+    while let Ok(read @ 1..) = stream.peek(&mut prefix) {
+        if !b"PRI ".starts_with(&prefix[..read]) {
             return false;
         }
-        if read == first.len() {
+        if read == prefix.len() {
             return true;
         }
     }
@@ -179,36 +179,36 @@ fn is_http2(stream: &TcpStream) -> bool {
 }
 
 /// Answers each request with its first line.
-fn answer_http1(mut stream: impl std::io::Read + std::io::Write, seen: &Mutex<Vec<String>>) {
+fn serve_http1(mut stream: impl std::io::Read + std::io::Write, requests: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(&mut stream) {
-        let line = request.lines().next().unwrap_or_default().to_owned();
-        let body = if line.starts_with("HEAD ") { "" } else { &line };
-        let answer = format!("HTTP/1.1 200 OK\r\n{HOP}Content-Length: {}\r\n\r\n{body}", line.len());
-        seen.lock().expect("no panic").push(request);
-        if stream.write_all(answer.as_bytes()).and_then(|()| stream.flush()).is_err() {
+        let request_line = request.lines().next().unwrap_or_default().to_owned();
+        let body = if request_line.starts_with("HEAD ") { "" } else { &request_line };
+        let response = format!("HTTP/1.1 200 OK\r\n{RESPONSE_HEADERS}Content-Length: {}\r\n\r\n{body}", request_line.len());
+        requests.lock().expect("no panic").push(request);
+        if stream.write_all(response.as_bytes()).and_then(|()| stream.flush()).is_err() {
             return;
         }
     }
 }
 
 /// The same in HTTP/2.
-fn answer_http2(stream: TcpStream, seen: &Mutex<Vec<String>>) {
-    let Ok(mut h2) = H2::server(stream) else { return };
-    let mut open: Vec<(u32, String)> = Vec::new();
-    while let Ok(event) = h2.event() {
+fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
+    let Ok(mut h2) = H2Conn::server(stream) else { return };
+    let mut open_streams: Vec<(u32, String)> = Vec::new();
+    while let Ok(event) = h2.next_event() {
         let (stream, end) = match event {
             Event::Headers { stream, fields, end } => {
-                let get = |name| find(&fields, name).unwrap_or("?");
+                let get = |name| find_field(&fields, name).unwrap_or("?");
                 let mut request =
                     format!("{} {} HTTP/2\r\nHost: {}\r\n", get(":method"), get(":path"), get(":authority"));
                 for (name, value) in fields.iter().filter(|(name, _)| !name.starts_with(':')) {
                     request.push_str(&format!("{name}: {value}\r\n"));
                 }
-                open.push((stream, request + "\r\n"));
+                open_streams.push((stream, request + "\r\n"));
                 (stream, end)
             }
             Event::Data { stream, bytes, end } => {
-                let (_, request) = open.iter_mut().find(|(id, _)| *id == stream).expect("an open stream");
+                let (_, request) = open_streams.iter_mut().find(|(id, _)| *id == stream).expect("an open stream");
                 request.push_str(&String::from_utf8_lossy(&bytes));
                 (stream, end)
             }
@@ -216,18 +216,18 @@ fn answer_http2(stream: TcpStream, seen: &Mutex<Vec<String>>) {
             Event::GoAway { .. } => return,
         };
         if end {
-            let at = open.iter().position(|(id, _)| *id == stream).expect("an open stream");
-            let request = open.remove(at).1;
-            let line = request.lines().next().unwrap_or_default().to_owned();
-            let is_head = line.starts_with("HEAD ");
-            seen.lock().expect("no panic").push(request);
+            let index = open_streams.iter().position(|(id, _)| *id == stream).expect("an open stream");
+            let request = open_streams.remove(index).1;
+            let request_line = request.lines().next().unwrap_or_default().to_owned();
+            let is_head = request_line.starts_with("HEAD ");
+            requests.lock().expect("no panic").push(request);
             h2.headers(
                 stream,
                 &[(":status", "200"), ("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "evil"), ("x-kept", "1")],
                 is_head,
             );
             if !is_head {
-                h2.data(stream, line.as_bytes(), true);
+                h2.data(stream, request_line.as_bytes(), true);
             }
         }
     }

@@ -3,112 +3,112 @@
 
 use std::process::Stdio;
 
-use nova_testkit::programs::{python_with, run_with, script};
-use nova_testkit::{Upstream, is};
+use nova_testkit::programs::{python_with, run_with_env, script};
+use nova_testkit::{Upstream, has_fields};
 use serde_json::{Value, json};
 
-use super::stage::{AWAY, PLAIN, SECURE, Stage};
+use super::stage::{REDIRECT_PATH, PLAIN_URL, TLS_URL, Fixture};
 
 /// What a library does, and what its user gets: a status, or an exception whose text has a part like this.
 struct Call {
-    call: Value,
-    wanted: Result<Value, &'static str>,
+    spec: Value,
+    expected: Result<Value, &'static str>,
 }
 
-fn gets(url: &str, status: u16) -> Call {
-    does("get", url, Ok(json!(status)))
+fn get(url: &str, status: u16) -> Call {
+    call_with("get", url, Ok(json!(status)))
 }
 
-fn does(how: &str, url: &str, wanted: Result<Value, &'static str>) -> Call {
-    Call { call: json!({"how": how, "url": url}), wanted }
+fn call_with(action: &str, url: &str, expected: Result<Value, &'static str>) -> Call {
+    Call { spec: json!({"how": action, "url": url}), expected }
 }
 
 /// Gets it through a proxy that the code names.
-fn through(proxy: String, url: &str, wanted: Result<u16, &'static str>) -> Call {
-    Call { call: json!({"how": "get", "url": url, "proxy": proxy}), wanted: wanted.map(|status| json!(status)) }
+fn get_via_proxy(proxy: String, url: &str, expected: Result<u16, &'static str>) -> Call {
+    Call { spec: json!({"how": "get", "url": url, "proxy": proxy}), expected: expected.map(|status| json!(status)) }
 }
 
 /// What every library does; then `more`.
-fn judge(library: &str, agent: &str, more: impl Fn(&Stage) -> Vec<Call>) -> Stage {
+fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture) -> Vec<Call>) -> Fixture {
     let python = python_with(library);
-    let stage = Stage::start(vec![(AWAY, Vec::new())]);
-    let own = Upstream::http("127.0.0.1:0");
-    let (plain, secure) = (format!("{PLAIN}/files/hello"), format!("{SECURE}/files/hello"));
-    let login = format!("http://user:hunter2@{}", stage.proxy);
+    let fixture = Fixture::start(vec![(REDIRECT_PATH, Vec::new())]);
+    let local_server = Upstream::http("127.0.0.1:0");
+    let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
+    let proxy_with_login = format!("http://user:hunter2@{}", fixture.proxy);
     let mut calls = vec![
         // Refusals first: a request, one after a redirect, a tunnel, and an address in the spelling of the library.
-        gets(&format!("{PLAIN}/secret"), 403),
-        gets(&format!("{PLAIN}{AWAY}"), 403),
-        does("get", "https://evil.test/", Err("403")),
-        does("get", "https://[::1]:9443/", Err("40")),
-        gets(&plain, 200),
-        gets(&secure, 200),
-        does("post", &plain, Ok(json!(200))),
-        does("together", &plain, Ok(json!(vec![200; 20]))),
-        through(login.clone(), &plain, Ok(200)),
-        through(login, &secure, Ok(200)),
-        gets(&format!("http://{}/", own.address), 200),
+        get(&format!("{PLAIN_URL}/secret"), 403),
+        get(&format!("{PLAIN_URL}{REDIRECT_PATH}"), 403),
+        call_with("get", "https://evil.test/", Err("403")),
+        call_with("get", "https://[::1]:9443/", Err("40")),
+        get(&plain, 200),
+        get(&secure, 200),
+        call_with("post", &plain, Ok(json!(200))),
+        call_with("together", &plain, Ok(json!(vec![200; 20]))),
+        get_via_proxy(proxy_with_login.clone(), &plain, Ok(200)),
+        get_via_proxy(proxy_with_login, &secure, Ok(200)),
+        get(&format!("http://{}/", local_server.address), 200),
     ];
-    calls.extend(more(&stage));
+    calls.extend(extra_calls(&fixture));
     let mut command = script(&python, &format!("python/{library}_calls.py"));
-    let list: Vec<&Value> = calls.iter().map(|call| &call.call).collect();
-    command.arg(json!(list).to_string()).env_clear().envs(stage.environment()).env("PYTHONDONTWRITEBYTECODE", "1");
-    let said = run_with(Stdio::null(), stage.node.dir.path(), &mut command).lines();
-    assert_eq!(said.len(), calls.len(), "{said:#?}");
-    for (Call { call, wanted }, said) in calls.iter().zip(&said) {
-        let fits = match wanted {
-            Ok(status) => said["status"] == *status,
-            Err(part) => said["error"].as_str().is_some_and(|error| error.contains(part)),
+    let list: Vec<&Value> = calls.iter().map(|call| &call.spec).collect();
+    command.arg(json!(list).to_string()).env_clear().envs(fixture.environment()).env("PYTHONDONTWRITEBYTECODE", "1");
+    let results = run_with_env(Stdio::null(), fixture.node.dir.path(), &mut command).json_lines();
+    assert_eq!(results.len(), calls.len(), "{results:#?}");
+    for (Call { spec, expected }, result) in calls.iter().zip(&results) {
+        let is_match = match expected {
+            Ok(status) => result["status"] == *status,
+            Err(part) => result["error"].as_str().is_some_and(|error| error.contains(part)),
         };
-        assert!(fits, "{call}: wanted {wanted:?}, got {said}");
+        assert!(is_match, "{spec}: wanted {expected:?}, got {result}");
     }
-    let seen = stage.seen();
-    assert!(stage.saw("/files/hello", agent), "{seen:#?}");
-    assert!(!seen.iter().any(|request| request.to_ascii_lowercase().contains("proxy-")), "{seen:#?}");
+    let requests = fixture.requests();
+    assert!(fixture.has_received("/files/hello", user_agent), "{requests:#?}");
+    assert!(!requests.iter().any(|request| request.to_ascii_lowercase().contains("proxy-")), "{requests:#?}");
     // What is not for the proxy went to nobody else.
-    assert_eq!(own.seen().len(), 1);
-    let log = format!("{:?}", stage.node.audit());
+    assert_eq!(local_server.received().len(), 1);
+    let log = format!("{:?}", fixture.node.audit_records());
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
-    stage
+    fixture
 }
 
 #[test]
 #[ignore = "interop: needs Python with requests"]
-fn requests_calls_as_the_environment_says_and_over_socks() {
-    let socks = |stage: &Stage| {
-        let (by_name, by_address) = (format!("socks5h://{}", stage.proxy), format!("socks5://{}", stage.proxy));
-        let address = format!("http://{}:8080/files/hello", stage.node.ip(80));
+fn proxies_requests_over_http_and_socks() {
+    let socks = |fixture: &Fixture| {
+        let (by_name, by_address) = (format!("socks5h://{}", fixture.proxy), format!("socks5://{}", fixture.proxy));
+        let address = format!("http://{}:8080/files/hello", fixture.node.ip(80));
         vec![
-            through(by_name.clone(), &format!("{PLAIN}/files/hello"), Ok(200)),
-            through(by_name.clone(), &format!("{SECURE}/files/hello"), Ok(200)),
-            through(by_name, "https://evil.test/", Err("0x02: Connection not allowed by ruleset")),
-            through(by_address, &address, Err("0x02: Connection not allowed by ruleset")),
+            get_via_proxy(by_name.clone(), &format!("{PLAIN_URL}/files/hello"), Ok(200)),
+            get_via_proxy(by_name.clone(), &format!("{TLS_URL}/files/hello"), Ok(200)),
+            get_via_proxy(by_name, "https://evil.test/", Err("0x02: Connection not allowed by ruleset")),
+            get_via_proxy(by_address, &address, Err("0x02: Connection not allowed by ruleset")),
         ]
     };
-    let stage = judge("requests", "python-requests/", socks);
-    let line = stage.node.audited_once(|line| line["detail"] == "ip_target_no_cidr_rule" && line["method"] == "SOCKS5");
-    assert!(is(&line, &[("verdict", "deny"), ("reason", "no_grant")]), "{line}");
+    let fixture = check_library("requests", "python-requests/", socks);
+    let record = fixture.node.wait_for_record(|record| record["detail"] == "ip_target_no_cidr_rule" && record["method"] == "SOCKS5");
+    assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]), "{record}");
 }
 
 #[test]
 #[ignore = "interop: needs Python with httpx"]
-fn httpx_calls_as_the_environment_says() {
-    judge("httpx", "python-httpx/", |_| Vec::new());
+fn proxies_httpx() {
+    check_library("httpx", "python-httpx/", |_| Vec::new());
 }
 
 #[test]
 #[ignore = "interop: needs Python with aiohttp"]
-fn aiohttp_calls_as_the_environment_says_and_opens_sockets() {
-    let chat = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').expect("a scheme").1);
-    let stage = judge("aiohttp", "Python/", |_| {
+fn proxies_aiohttp_and_websockets() {
+    let with_scheme = |scheme: &str, url: &str| format!("{scheme}{}", url.split_once(':').expect("a scheme").1);
+    let fixture = check_library("aiohttp", "Python/", |_| {
         vec![
             // It looks for the host by itself, where nobody is.
-            does("untold", &format!("{PLAIN}/files/hello"), Err("Cannot connect to host plain.test:8080")),
-            does("socket", &format!("{}/files/hello", chat("ws:", PLAIN)), Err("403")),
-            does("socket", &format!("{}/chat", chat("ws:", PLAIN)), Ok(json!(["welcome", "to you"]))),
-            does("socket", &format!("{}/chat", chat("wss:", SECURE)), Ok(json!(["welcome", "to you"]))),
+            call_with("untold", &format!("{PLAIN_URL}/files/hello"), Err("Cannot connect to host plain.test:8080")),
+            call_with("socket", &format!("{}/files/hello", with_scheme("ws:", PLAIN_URL)), Err("403")),
+            call_with("socket", &format!("{}/chat", with_scheme("ws:", PLAIN_URL)), Ok(json!(["welcome", "to you"]))),
+            call_with("socket", &format!("{}/chat", with_scheme("wss:", TLS_URL)), Ok(json!(["welcome", "to you"]))),
         ]
     });
-    let line = stage.node.audited_once(|line| is(line, &[("kind", "close"), ("rule", "chat")]));
-    assert_eq!(line["close"], "done", "{line}");
+    let record = fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("rule", "chat")]));
+    assert_eq!(record["close"], "done", "{record}");
 }

@@ -8,18 +8,18 @@ use base64::prelude::BASE64_STANDARD;
 use nova_testkit::header;
 
 /// Of RFC 6455 section 1.3.
-const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const WEBSOCKET_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
 
-pub(crate) fn asks_for_one(request: &str) -> bool {
+pub(crate) fn is_upgrade_request(request: &str) -> bool {
     header(request, "upgrade").is_some_and(|protocol| protocol.eq_ignore_ascii_case("websocket"))
 }
 
 /// Talks until the caller closes.
-pub(crate) fn talk(mut stream: impl Read + Write, request: &str) {
+pub(crate) fn serve(mut stream: impl Read + Write, request: &str) {
     let key = header(request, "sec-websocket-key").expect("a key");
-    let accept = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{MAGIC}").as_bytes()));
+    let accept = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{WEBSOCKET_GUID}").as_bytes()));
     let head = format!(
         "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: {accept}\r\n\r\n"
     );
@@ -29,16 +29,16 @@ pub(crate) fn talk(mut stream: impl Read + Write, request: &str) {
     if stream.write_all(&bytes).and_then(|()| stream.flush()).is_err() {
         return;
     }
-    while let Ok((kind, payload)) = read_frame(&mut stream) {
-        let sent = stream.write_all(&frame(kind, &payload)).and_then(|()| stream.flush());
-        if kind == CLOSE || sent.is_err() {
+    while let Ok((opcode, payload)) = read_frame(&mut stream) {
+        let sent = stream.write_all(&frame(opcode, &payload)).and_then(|()| stream.flush());
+        if opcode == CLOSE || sent.is_err() {
             return;
         }
     }
 }
 
-fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-    [&[kind, u8::try_from(payload.len()).expect("short")], payload].concat()
+fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
+    [&[opcode, u8::try_from(payload.len()).expect("short")], payload].concat()
 }
 
 /// A short frame of a client, unmasked.

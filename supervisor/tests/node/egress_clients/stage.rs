@@ -5,22 +5,22 @@ use std::fs;
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::relay::Relay;
-use nova_testkit::{self, Node, Plan, Shared, Upstream, X, issue, read_request};
+use nova_testkit::relay::TestRelay;
+use nova_testkit::{self, Node, NodeOptions, Shared, Upstream, POD_X, issue_cert, read_request};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use super::sockets;
 
 /// Granted request by request.
-pub(crate) const PLAIN: &str = "http://plain.test:8080";
+pub(crate) const PLAIN_URL: &str = "http://plain.test:8080";
 /// Granted call by call.
-pub(crate) const GRPC: &str = "http://grpc.test:50051";
+pub(crate) const GRPC_URL: &str = "http://grpc.test:50051";
 /// Granted as a connection: TLS of the app's own.
-pub(crate) const SECURE: &str = "https://tls.test:9443";
+pub(crate) const TLS_URL: &str = "https://tls.test:9443";
 
 /// Granted, and leads to what is not.
-pub(crate) const AWAY: &str = "/files/away";
+pub(crate) const REDIRECT_PATH: &str = "/files/away";
 
 const RULES: &str = "
 rules:
@@ -34,40 +34,40 @@ rules:
 /// What the hosts outside have.
 pub(crate) type Files = Vec<(&'static str, Vec<u8>)>;
 
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     pub(crate) node: Node,
     /// `127.0.0.1:port` of the guest's proxy.
     pub(crate) proxy: String,
-    relay: Relay,
-    seen: Shared<Vec<String>>,
+    relay: TestRelay,
+    requests: Shared<Vec<String>>,
     #[allow(dead_code, reason = "they serve while they live")]
     hosts: [Upstream; 2],
 }
 
-impl Stage {
+impl Fixture {
     /// Whose hosts have these files, and `/files/hello` besides.
     pub(crate) fn start(mut files: Files) -> Self {
         files.push(("/files/hello", b"hello".to_vec()));
-        let node = Node::with(Plan {
+        let node = Node::start_with(NodeOptions {
             rules: RULES.to_owned(),
             hosts: ["tls.test", "grpc.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec(),
             half_close: false,
-            ..Plan::default()
+            ..NodeOptions::default()
         });
-        fs::write(node.dir.path().join("web.pem"), node.web.certificate_pem()).expect("written");
-        let (files, seen) = (Arc::new(files), Shared::<Vec<String>>::default());
-        let (had, note) = (Arc::clone(&files), Arc::clone(&seen));
-        let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| serve(stream, &had, &note));
-        let config = nova_testkit::server_config(&issue(&node.web, "spiffe://web/tls", "tls.test"));
-        let note = Arc::clone(&seen);
+        fs::write(node.dir.path().join("web.pem"), node.web_ca.certificate_pem()).expect("written");
+        let (files, requests) = (Arc::new(files), Shared::<Vec<String>>::default());
+        let (served_files, log) = (Arc::clone(&files), Arc::clone(&requests));
+        let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| serve(stream, &served_files, &log));
+        let config = nova_testkit::server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
+        let log = Arc::clone(&requests);
         let secure = Upstream::start(&format!("{}:9443", node.ip(80)), move |stream| {
             let server = ServerConnection::new(Arc::clone(&config)).expect("a server");
-            serve(StreamOwned::new(server, stream), &files, &note);
+            serve(StreamOwned::new(server, stream), &files, &log);
         });
-        let web = node.dir.path().join("web.pem");
-        let roots = json!({"SSL_CERT_FILE": web, "REQUESTS_CA_BUNDLE": web});
-        let relay = Relay::start(node.dir.path(), X, &json!({"env": roots}));
-        Self { proxy: relay.proxy(), node, relay, seen, hosts: [plain, secure] }
+        let ca_file = node.dir.path().join("web.pem");
+        let roots = json!({"SSL_CERT_FILE": ca_file, "REQUESTS_CA_BUNDLE": ca_file});
+        let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"env": roots}));
+        Self { proxy: relay.proxy_addr(), node, relay, requests, hosts: [plain, secure] }
     }
 
     /// What the guest's app has in its environment, in an image with the CA of the hosts.
@@ -75,46 +75,46 @@ impl Stage {
         self.relay.environment()
     }
 
-    pub(crate) fn file(&self, name: &str) -> String {
+    pub(crate) fn file_path(&self, name: &str) -> String {
         self.node.dir.path().join(name).display().to_string()
     }
 
-    pub(crate) fn seen(&self) -> Vec<String> {
-        self.seen.lock().expect("no panic").clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("no panic").clone()
     }
 
     /// Whether a host outside was asked for `path` by a program that calls itself `agent`.
-    pub(crate) fn saw(&self, path: &str, agent: &str) -> bool {
-        let agent = format!("user-agent: {agent}").to_ascii_lowercase();
-        self.seen().iter().any(|request| {
+    pub(crate) fn has_received(&self, path: &str, user_agent: &str) -> bool {
+        let user_agent = format!("user-agent: {user_agent}").to_ascii_lowercase();
+        self.requests().iter().any(|request| {
             request.split(' ').nth(1).is_some_and(|target| target.starts_with(path))
-                && request.to_ascii_lowercase().contains(&agent)
+                && request.to_ascii_lowercase().contains(&user_agent)
         })
     }
 }
 
-fn serve(mut stream: impl Read + Write, files: &Files, seen: &Mutex<Vec<String>>) {
+fn serve(mut stream: impl Read + Write, files: &Files, requests: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(&mut stream) {
-        let mut words = request.split(' ');
-        let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let mut parts = request.split(' ');
+        let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
         let path = target.split('?').next().unwrap_or_default();
-        if sockets::asks_for_one(&request) {
-            sockets::talk(stream, &request);
-            return seen.lock().expect("no panic").push(request);
+        if sockets::is_upgrade_request(&request) {
+            sockets::serve(stream, &request);
+            return requests.lock().expect("no panic").push(request);
         }
         let found = files.iter().find(|(name, _)| *name == path);
         let (status, body) = found.map_or(("404 Not Found", &b"none"[..]), |(_, body)| ("200 OK", body));
-        let kind = match path.rsplit_once('.') {
+        let content_type = match path.rsplit_once('.') {
             Some((_, "json")) => "application/json",
             _ if path.ends_with('/') => "text/html",
             _ => "application/octet-stream",
         };
         let (status, location) =
-            if path == AWAY { ("302 Found", format!("Location: {PLAIN}/secret\r\n")) } else { (status, String::new()) };
+            if path == REDIRECT_PATH { ("302 Found", format!("Location: {PLAIN_URL}/secret\r\n")) } else { (status, String::new()) };
         let head =
-            format!("HTTP/1.1 {status}\r\n{location}Content-Type: {kind}\r\nContent-Length: {}\r\n\r\n", body.len());
+            format!("HTTP/1.1 {status}\r\n{location}Content-Type: {content_type}\r\nContent-Length: {}\r\n\r\n", body.len());
         let is_head = method == "HEAD";
-        seen.lock().expect("no panic").push(request);
+        requests.lock().expect("no panic").push(request);
         let sent = stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(if is_head { b"" } else { body }));
         if sent.and_then(|()| stream.flush()).is_err() {
             return;

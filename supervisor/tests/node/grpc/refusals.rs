@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::h2::{DATA, END_HEADERS, Event, H2, HEADERS, PROTOCOL_ERROR, Reply, find};
-use nova_testkit::{A, Link, Node, is};
+use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, HEADERS, PROTOCOL_ERROR, H2Response, find_field};
+use nova_testkit::{POD_A, GuestStream, Node, has_fields};
 
-use super::support::{GET, RPC, as_x, call, decoded, head, message, plan, polite, serve, unary};
+use super::support::{GET, GRPC_PORT, connect_as_x, connect, received_heads, head, message, plan, respond_ok, serve, unary};
 
 #[test]
-fn a_denial_is_status_7_in_headers_alone_and_says_nothing_of_rules() {
-    let node = Node::with(plan());
-    serve(&node, polite);
-    let mut h2 = as_x(&node);
-    let mut texts = Vec::new();
+fn denies_with_trailers_only_status_7() {
+    let node = Node::start_with(plan());
+    serve(&node, respond_ok);
+    let mut h2 = connect_as_x(&node);
+    let mut denials = Vec::new();
     // A method of no rule, a service of no rule, a workload that is not there.
     for (stream, path, host) in [
         (1, "/orders.v1.Orders/Delete", "service-a.t.nova"),
@@ -24,25 +24,25 @@ fn a_denial_is_status_7_in_headers_alone_and_says_nothing_of_rules() {
         fields[2].1 = host;
         h2.headers(stream, &fields, false);
         h2.data(stream, &message("ask"), false);
-        let event = h2.event().expect("an answer");
+        let event = h2.next_event().expect("an answer");
         let Event::Headers { fields, end: true, .. } = event else { unreachable!("{event:?}") };
         for (name, value) in [(":status", "200"), ("content-type", "application/grpc"), ("grpc-status", "7")] {
-            assert_eq!(find(&fields, name), Some(value), "{fields:?}");
+            assert_eq!(find_field(&fields, name), Some(value), "{fields:?}");
         }
-        let id = find(&fields, "x-nova-decision-id").expect("an id").to_owned();
-        let line = node.audited_once(|line| line["decision_id"] == id.as_str());
-        let message = find(&fields, "grpc-message").expect("a message");
+        let id = find_field(&fields, "x-nova-decision-id").expect("an id").to_owned();
+        let record = node.wait_for_record(|record| record["decision_id"] == id.as_str());
+        let message = find_field(&fields, "grpc-message").expect("a message");
         assert!(message.contains("give the decision id") && message.contains(&id), "{message}");
-        assert!(is(&line, &[("verdict", "deny")]) && line["grpc_status"] == 7 && line["status"] == 200, "{line}");
-        texts.push(format!("{fields:?}").replace(&id, "ID"));
+        assert!(has_fields(&record, &[("verdict", "deny")]) && record["grpc_status"] == 7 && record["status"] == 200, "{record}");
+        denials.push(format!("{fields:?}").replace(&id, "ID"));
         // The rest of a refused call is not wanted, and that is no fault.
-        assert_eq!(h2.event().expect("a reset"), Event::Reset { stream, code: 0 });
+        assert_eq!(h2.next_event().expect("a reset"), Event::Reset { stream, code: 0 });
     }
-    assert!(texts.iter().all(|text| *text == texts[0] && !text.contains("a-rpc")), "{texts:#?}");
+    assert!(denials.iter().all(|denial| *denial == denials[0] && !denial.contains("a-rpc")), "{denials:#?}");
     assert_eq!(unary(&mut h2, 7, GET).trailers, [("grpc-status".to_owned(), "0".to_owned())]);
-    assert_eq!(decoded(&node).len(), 1);
+    assert_eq!(received_heads(&node).len(), 1);
     // The same for callers of HTTP/1.1 and of gRPC in browsers; others read problem details.
-    for (kind, wanted) in [
+    for (request_type, expected) in [
         ("application/grpc", Some("application/grpc")),
         ("application/grpc+proto", Some("application/grpc")),
         ("application/grpc;charset=utf-8", Some("application/grpc")),
@@ -50,46 +50,46 @@ fn a_denial_is_status_7_in_headers_alone_and_says_nothing_of_rules() {
         ("application/grpcx", None),
         ("text/plain", None),
     ] {
-        let mut h1 = node.call(Some(&node.svid("x")), RPC).expect("connected");
-        let answer = h1.ask(format!(
-            "POST /orders.v1.Orders/Delete HTTP/1.1\r\nHost: a\r\nContent-Type: {kind}\r\nContent-Length: 0\r\n\r\n"
+        let mut h1 = node.connect_mtls(Some(&node.svid("x")), GRPC_PORT).expect("connected");
+        let response = h1.round_trip(format!(
+            "POST /orders.v1.Orders/Delete HTTP/1.1\r\nHost: a\r\nContent-Type: {request_type}\r\nContent-Length: 0\r\n\r\n"
         ));
-        let content = answer.header("content-type");
-        match wanted {
-            Some(wanted) => assert_eq!((answer.status, content.as_deref()), (200, Some(wanted)), "{kind}"),
-            None => assert_eq!(content.as_deref(), Some("application/problem+json"), "{kind}"),
+        let response_type = response.header("content-type");
+        match expected {
+            Some(expected) => assert_eq!((response.status, response_type.as_deref()), (200, Some(expected)), "{request_type}"),
+            None => assert_eq!(response_type.as_deref(), Some("application/problem+json"), "{request_type}"),
         }
-        assert_eq!(answer.header("grpc-status").as_deref(), wanted.map(|_| "7"), "{kind}");
+        assert_eq!(response.header("grpc-status").as_deref(), expected.map(|_| "7"), "{request_type}");
     }
 }
 
 #[test]
-fn other_refusals_have_the_status_that_clients_act_on() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
-    let status = |reply: &Reply| reply.get("grpc-status").map(str::to_owned);
+fn maps_errors_to_grpc_status() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
+    let status = |reply: &H2Response| reply.get("grpc-status").map(str::to_owned);
     // Malformed: 3. The app is not there: 14.
     let malformed = unary(&mut h2, 1, "/orders.v1.Orders/%2e%2e/Get");
     assert_eq!(status(&malformed).as_deref(), Some("3"), "{malformed:?}");
-    node.guest(A).serve(|link, _| drop(link));
-    let gone = unary(&mut h2, 3, GET);
-    assert_eq!(status(&gone).as_deref(), Some("14"), "{gone:?}");
-    let message = gone.get("grpc-message").expect("a message");
+    node.guest(POD_A).serve(|link, _| drop(link));
+    let unavailable = unary(&mut h2, 3, GET);
+    assert_eq!(status(&unavailable).as_deref(), Some("14"), "{unavailable:?}");
+    let message = unavailable.get("grpc-message").expect("a message");
     assert!(message.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{message:?}");
     // An app that speaks HTTP/1.1 only.
-    node.guest(A).serve(nova_testkit::polite);
-    let mut other = as_x(&node);
-    let old = unary(&mut other, 1, GET);
-    assert_eq!(status(&old).as_deref(), Some("14"), "{old:?}");
+    node.guest(POD_A).serve(nova_testkit::serve_ok);
+    let mut other = connect_as_x(&node);
+    let http1_only = unary(&mut other, 1, GET);
+    assert_eq!(status(&http1_only).as_deref(), Some("14"), "{http1_only:?}");
     drop((h2, other));
-    node.audited(2, |line| is(line, &[("kind", "request"), ("verdict", "error")]) && line["grpc_status"] == 14);
+    node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "error")]) && record["grpc_status"] == 14);
 }
 
 #[test]
-fn answers_of_http2_are_checked_as_those_of_http1() {
-    let node = Node::with(plan());
-    let giant = "y".repeat(9000);
-    let bad: Vec<Vec<(&str, &str)>> = vec![
+fn validates_http2_responses() {
+    let node = Node::start_with(plan());
+    let oversized = "y".repeat(9000);
+    let bad_heads: Vec<Vec<(&str, &str)>> = vec![
         vec![(":status", "101")],
         vec![(":status", "200"), ("content-length", "1"), ("content-length", "2")],
         vec![(":status", "200"), ("content-length", "+5")],
@@ -100,15 +100,15 @@ fn answers_of_http2_are_checked_as_those_of_http1() {
         vec![(":status", "abc")],
         vec![("content-type", "application/grpc")],
     ];
-    let count = bad.len();
-    let answers: Arc<Vec<Vec<(String, String)>>> = Arc::new(
-        bad.iter().map(|fields| fields.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect()).collect(),
+    let count = bad_heads.len();
+    let responses: Arc<Vec<Vec<(String, String)>>> = Arc::new(
+        bad_heads.iter().map(|fields| fields.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect()).collect(),
     );
-    let turn = Arc::<AtomicUsize>::default();
-    let (all, at) = (Arc::clone(&answers), Arc::clone(&turn));
+    let case_index = Arc::<AtomicUsize>::default();
+    let (app_responses, app_index) = (Arc::clone(&responses), Arc::clone(&case_index));
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
-        let Some(fields) = all.get(at.load(Ordering::SeqCst)) else {
+        let Some(fields) = app_responses.get(app_index.load(Ordering::SeqCst)) else {
             h2.headers(
                 stream,
                 &[
@@ -131,15 +131,15 @@ fn answers_of_http2_are_checked_as_those_of_http1() {
         h2.headers(stream, &fields, true);
     });
     for n in 0..count {
-        turn.store(n, Ordering::SeqCst);
-        let mut h2 = as_x(&node);
+        case_index.store(n, Ordering::SeqCst);
+        let mut h2 = connect_as_x(&node);
         let reply = unary(&mut h2, 1, GET);
-        assert_eq!(reply.get("grpc-status"), Some("14"), "{:?}: {reply:?}", answers[n]);
+        assert_eq!(reply.get("grpc-status"), Some("14"), "{:?}: {reply:?}", responses[n]);
         assert!(!format!("{reply:?}").contains("evil"), "{reply:?}");
     }
     // What would speak for us goes, in heads and in trailers.
-    turn.store(count, Ordering::SeqCst);
-    let mut h2 = as_x(&node);
+    case_index.store(count, Ordering::SeqCst);
+    let mut h2 = connect_as_x(&node);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.get("x-fine"), Some("fine"), "{reply:?}");
     assert!(!format!("{reply:?}").contains("forged") && reply.get("alt-svc").is_none(), "{reply:?}");
@@ -147,44 +147,44 @@ fn answers_of_http2_are_checked_as_those_of_http1() {
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
         h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
-        h2.headers(stream, &[("grpc-status", "0"), ("x-giant", &giant)], true);
+        h2.headers(stream, &[("grpc-status", "0"), ("x-giant", &oversized)], true);
     });
-    let mut h2 = call(&node, &node.svid("b"));
+    let mut h2 = connect(&node, &node.svid("b"));
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.reset, Some(PROTOCOL_ERROR), "{reply:?}");
     assert!(reply.trailers.is_empty(), "{reply:?}");
 }
 
 #[test]
-fn apps_that_break_the_rules_of_frames_fail_their_own_calls_only() {
-    let node = Node::with(plan());
-    type Broken = fn(&mut H2<Link>, u32);
-    let broken: [Broken; 6] = [
+fn app_protocol_error_fails_only_its_call() {
+    let node = Node::start_with(plan());
+    type Violation = fn(&mut H2Conn<GuestStream>, u32);
+    let violations: [Violation; 6] = [
         // A body before any head, a frame of a stream that is not there, HPACK that is none, a giant frame, no HTTP/2, an end.
         |h2, stream| h2.send(DATA, 0, stream, b"x"),
         |h2, _| h2.send(HEADERS, END_HEADERS, 2, &[0x88]),
         |h2, stream| h2.send(HEADERS, END_HEADERS, stream, &[0xff; 20]),
-        |h2, stream| drop(h2.try_bytes(&nova_testkit::h2::frame(DATA, 0, stream, &[0; 70_000]))),
+        |h2, stream| drop(h2.try_send_raw(&nova_testkit::h2::encode_frame(DATA, 0, stream, &[0; 70_000]))),
         |h2, _| h2.bytes(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
         |h2, _| drop(h2.io.stream.shutdown(std::net::Shutdown::Both)),
     ];
-    let turn = Arc::<AtomicUsize>::default();
-    let at = Arc::clone(&turn);
+    let case_index = Arc::<AtomicUsize>::default();
+    let app_index = Arc::clone(&case_index);
     serve(&node, move |h2, event, app| {
         if let Event::Headers { stream, .. } = event {
-            match broken.get(at.load(Ordering::SeqCst)) {
-                Some(broken) => broken(h2, stream),
-                None => polite(h2, Event::Headers { stream, fields: Vec::new(), end: true }, app),
+            match violations.get(app_index.load(Ordering::SeqCst)) {
+                Some(violate) => violate(h2, stream),
+                None => respond_ok(h2, Event::Headers { stream, fields: Vec::new(), end: true }, app),
             }
         }
     });
-    let mut h2 = as_x(&node);
-    for n in 0..broken.len() {
-        turn.store(n, Ordering::SeqCst);
+    let mut h2 = connect_as_x(&node);
+    for n in 0..violations.len() {
+        case_index.store(n, Ordering::SeqCst);
         let stream = 1 + 2 * u32::try_from(n).expect("few");
         let reply = unary(&mut h2, stream, GET);
         assert_eq!(reply.get("grpc-status"), Some("14"), "{n}: {reply:?}");
     }
-    turn.store(broken.len(), Ordering::SeqCst);
+    case_index.store(violations.len(), Ordering::SeqCst);
     assert_eq!(unary(&mut h2, 99, GET).status(), 200, "the caller's connection goes on");
 }

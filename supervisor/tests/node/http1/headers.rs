@@ -2,13 +2,13 @@
 
 use std::io::Write;
 
-use nova_testkit::{dial, read_answer};
+use nova_testkit::{dial, read_response};
 
 use super::broken_answers::with_plain_port;
-use super::support::{HOST, ORDER, Stand, Wanted, get};
+use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, get};
 
 /// Names by which some server or framework learns who calls, from where, over what.
-const CLAIMS: &[&str] = &[
+const IDENTITY_HEADERS: &[&str] = &[
     "X-Forwarded-Client-Cert",
     "X-Forwarded-For",
     "X-Forwarded-Host",
@@ -39,69 +39,69 @@ const CLAIMS: &[&str] = &[
 ];
 
 /// The spellings that CGI-like servers read as one name.
-fn spellings(name: &str) -> Vec<String> {
-    let mut all = vec![name.to_owned(), name.to_lowercase(), name.to_uppercase()];
+fn name_variants(name: &str) -> Vec<String> {
+    let mut variants = vec![name.to_owned(), name.to_lowercase(), name.to_uppercase()];
     for separator in ["_", ".", "~", "+", "!"] {
-        all.push(name.replace('-', separator));
-        all.push(name.replacen('-', separator, 1));
+        variants.push(name.replace('-', separator));
+        variants.push(name.replacen('-', separator, 1));
     }
-    all
+    variants
 }
 
 #[test]
-fn no_claim_about_the_caller_reaches_the_app_in_any_spelling() {
-    let stand = Stand::start();
-    for name in CLAIMS {
-        let fields: String =
-            spellings(name).iter().map(|name| format!("{name}: evil\r\n{name}: evil again\r\n")).collect();
-        stand.serves(get("/v1/orders/42", &fields), &[200], &[Wanted::order()]);
+fn strips_spoofed_identity_headers() {
+    let fixture = Fixture::start();
+    for name in IDENTITY_HEADERS {
+        let headers: String =
+            name_variants(name).iter().map(|name| format!("{name}: evil\r\n{name}: evil again\r\n")).collect();
+        fixture.assert_serves(get("/v1/orders/42", &headers), &[200], &[ExpectedRequest::order()]);
     }
 }
 
 #[test]
-fn naming_our_headers_in_connection_removes_the_callers_copies_and_not_ours() {
-    let stand = Stand::start();
+fn connection_cannot_strip_injected_headers() {
+    let fixture = Fixture::start();
     for name in ["X-Forwarded-Client-Cert", "x-forwarded-for", "X_Forwarded_Client_Cert", "Host"] {
-        let fields = format!("Connection: {name}, X-Named\r\nX-Named: evil\r\n{name}x: kept\r\n");
-        let kept = format!("{}x: kept", name.to_lowercase());
-        let is_claim = name.to_lowercase().starts_with("x");
-        let wanted = if is_claim { Wanted::order() } else { Wanted::order().with(&kept) };
-        stand.serves(get("/v1/orders/42", &fields), &[200], &[wanted]);
+        let headers = format!("Connection: {name}, X-Named\r\nX-Named: evil\r\n{name}x: kept\r\n");
+        let similar_header = format!("{}x: kept", name.to_lowercase());
+        let is_reserved = name.to_lowercase().starts_with("x");
+        let expected = if is_reserved { ExpectedRequest::order() } else { ExpectedRequest::order().header(&similar_header) };
+        fixture.assert_serves(get("/v1/orders/42", &headers), &[200], &[expected]);
     }
 }
 
 #[test]
-fn a_port_without_certificates_gives_the_app_an_address_and_no_identity() {
-    let stand = Stand::with(with_plain_port());
-    let mut tcp = dial(&stand.node.ip(99), &format!("{}:8080", stand.node.ip(21))).expect("connected");
-    let claims = format!(
+fn plaintext_port_adds_only_address() {
+    let fixture = Fixture::with(with_plain_port());
+    let mut tcp = dial(&fixture.node.ip(99), &format!("{}:8080", fixture.node.ip(21))).expect("connected");
+    let spoofed = format!(
         "GET /v1/orders/42 HTTP/1.1\r\n{HOST}X-Forwarded-Client-Cert: URI=spiffe://evil\r\n\
         x_spiffe_id: spiffe://evil\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n"
     );
-    tcp.write_all(claims.as_bytes()).expect("sent");
-    assert_eq!(read_answer(&mut tcp).expect("an answer").status, 200);
-    let seen = stand.node.guest(nova_testkit::A).app.seen();
-    let wanted = format!(
+    tcp.write_all(spoofed.as_bytes()).expect("sent");
+    assert_eq!(read_response(&mut tcp).expect("an answer").status, 200);
+    let requests = fixture.node.guest(nova_testkit::POD_A).app.requests();
+    let expected = format!(
         "GET /v1/orders/42 HTTP/1.1\r\nhost: service-a.t.nova\r\nx-forwarded-for: {}\r\nx-forwarded-proto: http\r\n\r\n",
-        stand.node.ip(99)
+        fixture.node.ip(99)
     );
-    assert_eq!(seen, [wanted]);
+    assert_eq!(requests, [expected]);
     drop(tcp);
-    stand.forget();
-    stand.still_serves();
+    fixture.clear_requests();
+    fixture.assert_still_serves();
 }
 
 #[test]
-fn a_request_with_as_many_headers_as_the_gate_takes_reaches_the_app() {
-    let stand = Stand::start();
-    let fields = |count: usize| "a: b\r\n".repeat(count);
-    let wanted = (0..99).fold(Wanted::order(), |wanted, _| wanted.with("a: b"));
-    stand.serves(get("/v1/orders/42", &fields(99)), &[200], &[wanted]);
-    stand.refuses(431, &[get("/v1/orders/42", &fields(100))]);
+fn accepts_head_at_limits() {
+    let fixture = Fixture::start();
+    let headers = |count: usize| "a: b\r\n".repeat(count);
+    let expected = (0..99).fold(ExpectedRequest::order(), |expected, _| expected.header("a: b"));
+    fixture.assert_serves(get("/v1/orders/42", &headers(99)), &[200], &[expected]);
+    fixture.assert_rejects_and_closes(431, &[get("/v1/orders/42", &headers(100))]);
     // The same for the length of a head: what the supervisor adds is not the caller's fault.
-    let start = ORDER.len() + "X: \r\n".len();
-    let filled = |bytes: usize| get("/v1/orders/42", &format!("X: {}\r\n", "y".repeat(bytes - start)));
-    let value = format!("x: {}", "y".repeat(64 * 1024 - start));
-    stand.serves(filled(64 * 1024), &[200], &[Wanted::order().with(&value)]);
-    stand.refuses(431, &[filled(64 * 1024 + 1)]);
+    let overhead = ORDER_REQUEST.len() + "X: \r\n".len();
+    let request_of_size = |bytes: usize| get("/v1/orders/42", &format!("X: {}\r\n", "y".repeat(bytes - overhead)));
+    let value = format!("x: {}", "y".repeat(64 * 1024 - overhead));
+    fixture.assert_serves(request_of_size(64 * 1024), &[200], &[ExpectedRequest::order().header(&value)]);
+    fixture.assert_rejects_and_closes(431, &[request_of_size(64 * 1024 + 1)]);
 }

@@ -2,69 +2,69 @@
 
 use nova_testkit::read_head;
 
-use super::smuggling::{CHUNKED, SMUGGLED, post};
-use super::support::{HOST, ORDER, Stand, Wanted, answer_to_head, get, rest};
+use super::smuggling::{CHUNKED_HEAD, SMUGGLED, post};
+use super::support::{HOST, ORDER_REQUEST, Fixture, ExpectedRequest, read_head_response, get, read_until_closed};
 
 #[test]
-fn item_51_trailers_pass_unless_they_frame_identify_or_never_end() {
-    let stand = Stand::start();
-    let many = format!("0\r\n{}\r\n", "a: b\r\n".repeat(33));
-    let long = format!("0\r\nX: {}\r\n\r\n", "y".repeat(8192));
-    let mut bad = vec![many, long];
+fn validates_request_trailers() {
+    let fixture = Fixture::start();
+    let too_many = format!("0\r\n{}\r\n", "a: b\r\n".repeat(33));
+    let too_long = format!("0\r\nX: {}\r\n\r\n", "y".repeat(8192));
+    let mut bad_trailers = vec![too_many, too_long];
     for name in
         ["Content-Length", "Transfer-Encoding", "Transfer_Encoding", "Host", "Connection", "Trailer", "Authorization"]
     {
-        bad.push(format!("0\r\n{name}: 1\r\n\r\n{SMUGGLED}"));
+        bad_trailers.push(format!("0\r\n{name}: 1\r\n\r\n{SMUGGLED}"));
     }
-    stand.refuses_in_body(CHUNKED, &bad.iter().map(String::as_str).collect::<Vec<_>>());
+    fixture.assert_rejects_body(CHUNKED_HEAD, &bad_trailers.iter().map(String::as_str).collect::<Vec<_>>());
     let with_trailers = post(
         "Transfer-Encoding: chunked\r\nTrailer: X-Sum, X-Spiffe-Id\r\n",
         "5\r\nhello\r\n0\r\nX-Sum: 1\r\nX-Spiffe-Id: evil\r\nX_Nova_Peer: evil\r\nX-Method-Override: DELETE\r\n\r\n",
     );
-    stand.serves(
+    fixture.assert_serves(
         with_trailers,
         &[200],
-        &[Wanted::line("POST /v1/orders/42")
-            .with("trailer: X-Sum, X-Spiffe-Id")
-            .with("transfer-encoding: chunked")
+        &[ExpectedRequest::line("POST /v1/orders/42")
+            .header("trailer: X-Sum, X-Spiffe-Id")
+            .header("transfer-encoding: chunked")
             .body("hello|X-Sum: 1")],
     );
 }
 
 #[test]
-fn item_52_each_request_of_a_pipeline_is_decided_alone_and_nothing_follows_a_malformed_one() {
-    let stand = Stand::start();
-    let denied = ORDER.replace("GET", "DELETE");
-    stand.serves(format!("{ORDER}{denied}{ORDER}{denied}"), &[200, 403, 200, 403], &[Wanted::order(), Wanted::order()]);
+fn authorizes_each_pipelined_request() {
+    let fixture = Fixture::start();
+    let denied = ORDER_REQUEST.replace("GET", "DELETE");
+    fixture.assert_serves(format!("{ORDER_REQUEST}{denied}{ORDER_REQUEST}{denied}"), &[200, 403, 200, 403], &[ExpectedRequest::order(), ExpectedRequest::order()]);
     let with_body =
         format!("DELETE /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
     // What was the body of a denied request is not the next one.
-    stand.serves(format!("{with_body}{ORDER}"), &[403, 200], &[Wanted::order()]);
-    let malformed = ORDER.replace("HTTP/1.1\r\n", "HTTP/1.1\n");
-    let mut tls = stand.caller();
-    tls.send(format!("{ORDER}{malformed}{SMUGGLED}"));
-    assert_eq!(tls.answer().expect("the good one is served").status, 200);
-    assert_eq!(tls.answer().expect("the bad one is refused").status, 400);
-    assert_eq!(rest(&mut tls), "");
-    stand.app_got(&[Wanted::order()]);
+    fixture.assert_serves(format!("{with_body}{ORDER_REQUEST}"), &[403, 200], &[ExpectedRequest::order()]);
+    let malformed = ORDER_REQUEST.replace("HTTP/1.1\r\n", "HTTP/1.1\n");
+    let mut tls = fixture.connect();
+    tls.send(format!("{ORDER_REQUEST}{malformed}{SMUGGLED}"));
+    assert_eq!(tls.read_response().expect("the good one is served").status, 200);
+    assert_eq!(tls.read_response().expect("the bad one is refused").status, 400);
+    assert_eq!(read_until_closed(&mut tls), "");
+    fixture.assert_app_received(&[ExpectedRequest::order()]);
 }
 
 #[test]
-fn item_53_trace_has_no_body_and_a_get_without_one_is_sent_so() {
-    let stand = Stand::start();
+fn handles_bodyless_methods() {
+    let fixture = Fixture::start();
     let head = format!("TRACE /v1/orders/42 HTTP/1.1\r\n{HOST}");
     let sized = format!("{head}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
-    stand.refuses(400, &[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")]);
-    stand.serves(get("/v1/orders/42", "Content-Length: 0\r\n"), &[200], &[Wanted::order().with("content-length: 0")]);
-    let mut tls = stand.caller();
-    tls.send(ORDER.replace("GET", "HEAD"));
-    assert_eq!(answer_to_head(&mut tls).status, 200);
-    stand.app_got(&[Wanted::line("HEAD /v1/orders/42")]);
+    fixture.assert_rejects_and_closes(400, &[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")]);
+    fixture.assert_serves(get("/v1/orders/42", "Content-Length: 0\r\n"), &[200], &[ExpectedRequest::order().header("content-length: 0")]);
+    let mut tls = fixture.connect();
+    tls.send(ORDER_REQUEST.replace("GET", "HEAD"));
+    assert_eq!(read_head_response(&mut tls).status, 200);
+    fixture.assert_app_received(&[ExpectedRequest::line("HEAD /v1/orders/42")]);
 }
 
 #[test]
-fn item_54_other_versions_are_refused_and_http_1_0_is_answered_in_kind() {
-    let stand = Stand::start();
+fn accepts_only_http_1_0_and_1_1() {
+    let fixture = Fixture::start();
     let version = |version: &str| format!("GET /v1/orders/42{version}\r\n{HOST}\r\n");
     let versions = [
         "",
@@ -78,93 +78,93 @@ fn item_54_other_versions_are_refused_and_http_1_0_is_answered_in_kind() {
         " HTTP/3",
         " HTTP/1",
     ];
-    stand.refuses(400, &versions.map(version));
-    let mut tls = stand.caller();
+    fixture.assert_rejects_and_closes(400, &versions.map(version));
+    let mut tls = fixture.connect();
     tls.send(version(" HTTP/1.0"));
     let head = read_head(&mut tls).expect("an answer");
     assert!(head.starts_with("HTTP/1.0 200 ") && !head.to_ascii_lowercase().contains("transfer-encoding"), "{head}");
-    assert_eq!(rest(&mut tls), "GET /v1/orders/42 HTTP/1.1");
+    assert_eq!(read_until_closed(&mut tls), "GET /v1/orders/42 HTTP/1.1");
     // Load balancers ask so whether a server is there.
-    let mut tls = stand.caller();
+    let mut tls = fixture.connect();
     tls.send("GET /v1/orders/42 HTTP/1.0\r\n\r\n");
     assert!(read_head(&mut tls).expect("an answer").starts_with("HTTP/1.0 200 "));
-    stand.app_got(&[Wanted::order(), Wanted::order().host("service-a")]);
+    fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order().host("service-a")]);
 }
 
 #[test]
-fn item_55_an_offer_of_h2c_is_served_as_http_1_1_and_goes_no_further() {
-    let stand = Stand::start();
+fn ignores_h2c_upgrade_offer() {
+    let fixture = Fixture::start();
     let offer = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n";
-    let java = get("/v1/orders/42", offer);
-    let mut tls = stand.caller();
+    let h2c_request = get("/v1/orders/42", offer);
+    let mut tls = fixture.connect();
     for _ in 0..3 {
-        let answer = tls.ask(&java);
-        assert!(answer.head.starts_with("HTTP/1.1 200 ") && answer.header("upgrade").is_none(), "{answer:?}");
+        let response = tls.round_trip(&h2c_request);
+        assert!(response.head.starts_with("HTTP/1.1 200 ") && response.header("upgrade").is_none(), "{response:?}");
     }
-    stand.app_got(&[Wanted::order(), Wanted::order(), Wanted::order()]);
+    fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order(), ExpectedRequest::order()]);
     // Who takes the offer for accepted speaks HTTP/2 on a connection that is HTTP/1.1.
-    tls.send(format!("{java}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"));
-    assert_eq!([(); 2].map(|()| tls.answer().expect("an answer").status), [200, 400]);
-    assert_eq!(rest(&mut tls), "");
-    let posted = post(&format!("{offer}Content-Length: 5\r\n"), "hello");
-    stand.app_got(&[Wanted::order()]);
-    let got = Wanted::line("POST /v1/orders/42").with("content-length: 5").body("hello");
-    stand.serves(format!("{posted}{ORDER}"), &[200, 200], &[got, Wanted::order()]);
+    tls.send(format!("{h2c_request}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"));
+    assert_eq!([(); 2].map(|()| tls.read_response().expect("an answer").status), [200, 400]);
+    assert_eq!(read_until_closed(&mut tls), "");
+    let h2c_post = post(&format!("{offer}Content-Length: 5\r\n"), "hello");
+    fixture.assert_app_received(&[ExpectedRequest::order()]);
+    let expected = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
+    fixture.assert_serves(format!("{h2c_post}{ORDER_REQUEST}"), &[200, 200], &[expected, ExpectedRequest::order()]);
 }
 
 #[test]
-fn item_56_what_connection_names_stays_on_its_hop_and_takes_nothing_of_ours_away() {
-    let stand = Stand::start();
-    let fields = "Connection: keep-alive, X-One ,x-two\r\nConnection: X-Forwarded-Client-Cert, X-Forwarded-For, Host, Content-Length\r\n\
+fn strips_headers_named_in_connection() {
+    let fixture = Fixture::start();
+    let headers = "Connection: keep-alive, X-One ,x-two\r\nConnection: X-Forwarded-Client-Cert, X-Forwarded-For, Host, Content-Length\r\n\
         X-One: 1\r\nX-Two: 2\r\nx-two: 2\r\nX-Three: 3\r\nKeep-Alive: timeout=5\r\nContent-Length: 5\r\n";
-    stand.serves(
-        post(fields, &format!("hello{ORDER}")),
+    fixture.assert_serves(
+        post(headers, &format!("hello{ORDER_REQUEST}")),
         &[200, 200],
         &[
-            Wanted::line("POST /v1/orders/42").with("content-length: 5").with("x-three: 3").body("hello"),
-            Wanted::order(),
+            ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").header("x-three: 3").body("hello"),
+            ExpectedRequest::order(),
         ],
     );
-    let fields = "Connection: Transfer-Encoding, close\r\nTransfer-Encoding: chunked\r\n";
-    stand.serves(
-        post(fields, "5\r\nhello\r\n0\r\n\r\n"),
+    let headers = "Connection: Transfer-Encoding, close\r\nTransfer-Encoding: chunked\r\n";
+    fixture.assert_serves(
+        post(headers, "5\r\nhello\r\n0\r\n\r\n"),
         &[200],
-        &[Wanted::line("POST /v1/orders/42").with("transfer-encoding: chunked").body("hello|")],
+        &[ExpectedRequest::line("POST /v1/orders/42").header("transfer-encoding: chunked").body("hello|")],
     );
 }
 
 #[test]
-fn item_57_headers_for_proxies_and_headers_of_ours_are_removed() {
-    let stand = Stand::start();
-    let fields = "Proxy-Authorization: Basic dTpw\r\nProxy-Connection: keep-alive\r\nProxy-Authenticate: Basic\r\n\
+fn strips_proxy_and_reserved_headers() {
+    let fixture = Fixture::start();
+    let headers = "Proxy-Authorization: Basic dTpw\r\nProxy-Connection: keep-alive\r\nProxy-Authenticate: Basic\r\n\
         Proxy_Authorization: Basic dTpw\r\nProxy: http://evil.test\r\nTE: gzip, deflate\r\nX-Nova-Decision-Id: 1\r\n\
         X_NOVA_PEER: evil\r\nx-nova: evil\r\nX-Forwarded-Client-Cert: evil\r\nAuthorization: Bearer kept\r\n";
-    stand.serves(get("/v1/orders/42", fields), &[200], &[Wanted::order().with("authorization: Bearer kept")]);
-    stand.serves(
+    fixture.assert_serves(get("/v1/orders/42", headers), &[200], &[ExpectedRequest::order().header("authorization: Bearer kept")]);
+    fixture.assert_serves(
         get("/v1/orders/42", "TE: gzip, trailers\r\nConnection: TE\r\n"),
         &[200],
-        &[Wanted::order().with("te: trailers")],
+        &[ExpectedRequest::order().header("te: trailers")],
     );
 }
 
 #[test]
-fn item_59_only_100_continue_can_be_expected_and_only_of_a_request_that_is_granted() {
-    let stand = Stand::start();
-    let expecting = |value: &str| post(&format!("Content-Length: 5\r\nExpect: {value}\r\n"), "hello");
-    stand.refuses(400, &["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"].map(expecting));
-    stand.refuses(400, &[post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello")]);
+fn sends_100_continue_only_if_allowed() {
+    let fixture = Fixture::start();
+    let with_expect = |value: &str| post(&format!("Content-Length: 5\r\nExpect: {value}\r\n"), "hello");
+    fixture.assert_rejects_and_closes(400, &["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"].map(with_expect));
+    fixture.assert_rejects_and_closes(400, &[post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello")]);
     let head = |method: &str| {
         format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\nExpect: 100-Continue\r\n\r\n")
     };
-    let mut tls = stand.caller();
+    let mut tls = fixture.connect();
     tls.send(head("DELETE"));
-    let first = read_head(&mut tls).expect("an answer");
-    assert!(first.starts_with("HTTP/1.1 403 "), "a body that nobody wants was asked for: {first}");
-    let mut tls = stand.caller();
+    let response_head = read_head(&mut tls).expect("an answer");
+    assert!(response_head.starts_with("HTTP/1.1 403 "), "a body that nobody wants was asked for: {response_head}");
+    let mut tls = fixture.connect();
     tls.send(head("POST"));
     assert!(read_head(&mut tls).expect("an answer").starts_with("HTTP/1.1 100 "));
     tls.send("hello");
-    assert_eq!(tls.answer().expect("an answer").status, 200);
-    let got = Wanted::line("POST /v1/orders/42").with("content-length: 5").body("hello");
-    stand.app_got(&[got]);
+    assert_eq!(tls.read_response().expect("an answer").status, 200);
+    let expected = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
+    fixture.assert_app_received(&[expected]);
 }

@@ -2,128 +2,128 @@
 
 use std::io::{Read, Write};
 
-use nova_supervisor::identity::Issued;
-use nova_testkit::{A, App, HTTPS, Link, Node, Plan, Tls, read_answer_to, read_request, until};
+use nova_supervisor::identity::IssuedCertificate;
+use nova_testkit::{POD_A, AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, TlsClient, read_response_with, read_request, wait_until};
 
 pub(crate) const HOST: &str = "Host: service-a.t.nova\r\n";
-pub(crate) const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
+pub(crate) const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 /// Up to the framing headers.
-pub(crate) const POST: &str = "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n";
+pub(crate) const POST_HEAD: &str = "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n";
 
 /// Marks what the app got of a request that never became whole.
-const PART: &str = "PART OF ";
+const PARTIAL_PREFIX: &str = "PART OF ";
 
 /// `GET` of a target, with more header lines.
-pub(crate) fn get(target: &str, fields: &str) -> String {
-    format!("GET {target} HTTP/1.1\r\n{HOST}{fields}\r\n")
+pub(crate) fn get(target: &str, headers: &str) -> String {
+    format!("GET {target} HTTP/1.1\r\n{HOST}{headers}\r\n")
 }
 
-pub(crate) struct Stand {
+pub(crate) struct Fixture {
     pub(crate) node: Node,
-    pub(crate) x: Issued,
+    pub(crate) x: IssuedCertificate,
 }
 
-impl Stand {
+impl Fixture {
     pub(crate) fn start() -> Self {
-        Self::with(Plan::default())
+        Self::with(NodeOptions::default())
     }
 
-    pub(crate) fn with(plan: Plan) -> Self {
-        let node = Node::with(plan);
-        node.guest(A).serve(write_down);
+    pub(crate) fn with(plan: NodeOptions) -> Self {
+        let node = Node::start_with(plan);
+        node.guest(POD_A).serve(serve_and_record);
         let x = node.svid("x");
         Self { node, x }
     }
 
-    pub(crate) fn caller(&self) -> Tls {
-        self.node.call(Some(&self.x), HTTPS).expect("the caller has a grant")
+    pub(crate) fn connect(&self) -> TlsClient {
+        self.node.connect_mtls(Some(&self.x), HTTPS_PORT).expect("the caller has a grant")
     }
 
     /// Each of these is answered with `status`, the connection ends after it, and the app gets nothing.
     #[track_caller]
-    pub(crate) fn refuses(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
+    pub(crate) fn assert_rejects_and_closes(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
-            let shown = String::from_utf8_lossy(case.as_ref());
-            let mut tls = self.caller();
+            let context = String::from_utf8_lossy(case.as_ref());
+            let mut tls = self.connect();
             tls.send(case);
-            let answer = tls.answer().unwrap_or_else(|error| panic!("{shown:?}: {error}"));
-            assert_eq!(answer.status, status, "{shown:?}: {answer:?}");
-            assert_eq!(rest(&mut tls), "", "{shown:?}: something follows the refusal");
+            let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}: {error}"));
+            assert_eq!(response.status, status, "{context:?}: {response:?}");
+            assert_eq!(read_until_closed(&mut tls), "", "{context:?}: something follows the refusal");
         }
-        self.app_got(&[]);
-        self.still_serves();
+        self.assert_app_received(&[]);
+        self.assert_still_serves();
     }
 
     /// Each of these is answered with `status`, the app gets nothing, and the next request of the connection is served.
     #[track_caller]
-    pub(crate) fn declines(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
+    pub(crate) fn assert_denies(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
-            let shown = String::from_utf8_lossy(case.as_ref());
-            let mut tls = self.caller();
-            let answer = tls.ask(case);
-            assert_eq!(answer.status, status, "{shown:?}: {answer:?}");
-            self.app_got(&[]);
-            assert_eq!(tls.ask(ORDER).status, 200, "after {shown:?}");
-            self.app_got(&[Wanted::order()]);
+            let context = String::from_utf8_lossy(case.as_ref());
+            let mut tls = self.connect();
+            let response = tls.round_trip(case);
+            assert_eq!(response.status, status, "{context:?}: {response:?}");
+            self.assert_app_received(&[]);
+            assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200, "after {context:?}");
+            self.assert_app_received(&[ExpectedRequest::order()]);
         }
     }
 
     /// The head is good and what follows is not: the caller is told, and what the app got is never a whole request.
     #[track_caller]
-    pub(crate) fn refuses_in_body(&self, head: &str, bodies: &[&str]) {
+    pub(crate) fn assert_rejects_body(&self, head: &str, bodies: &[&str]) {
         for body in bodies {
-            let mut tls = self.caller();
+            let mut tls = self.connect();
             tls.send(format!("{head}{body}"));
-            let answer = tls.answer().unwrap_or_else(|error| panic!("{body:?}: {error}"));
-            assert_eq!(answer.status, 400, "{body:?}: {answer:?}");
+            let response = tls.read_response().unwrap_or_else(|error| panic!("{body:?}: {error}"));
+            assert_eq!(response.status, 400, "{body:?}: {response:?}");
             drop(tls);
-            self.settle();
-            let seen = self.node.guest(A).app.seen();
-            let is_part = |got: &String| got.starts_with(PART) && !got.contains("SMUGGLED");
-            assert!(seen.iter().all(is_part), "{body:?}: the app got {seen:?}");
+            self.wait_until_idle();
+            let requests = self.node.guest(POD_A).app.requests();
+            let is_partial = |request: &String| request.starts_with(PARTIAL_PREFIX) && !request.contains("SMUGGLED");
+            assert!(requests.iter().all(is_partial), "{body:?}: the app got {requests:?}");
         }
-        self.node.guest(A).all_ended();
-        self.forget();
-        self.still_serves();
+        self.node.guest(POD_A).wait_idle();
+        self.clear_requests();
+        self.assert_still_serves();
     }
 
     /// One connection, one write; the answers in order, and exactly these requests at the app.
     #[track_caller]
-    pub(crate) fn serves(&self, bytes: impl AsRef<[u8]>, statuses: &[u16], wanted: &[Wanted]) {
-        let mut tls = self.caller();
+    pub(crate) fn assert_serves(&self, bytes: impl AsRef<[u8]>, statuses: &[u16], expected: &[ExpectedRequest]) {
+        let mut tls = self.connect();
         tls.send(&bytes);
-        let shown = String::from_utf8_lossy(bytes.as_ref());
-        for (at, status) in statuses.iter().enumerate() {
-            let answer = tls.answer().unwrap_or_else(|error| panic!("{shown:?}, answer {at}: {error}"));
-            assert_eq!(answer.status, *status, "{shown:?}, answer {at}: {answer:?}");
+        let context = String::from_utf8_lossy(bytes.as_ref());
+        for (index, status) in statuses.iter().enumerate() {
+            let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}, answer {index}: {error}"));
+            assert_eq!(response.status, *status, "{context:?}, answer {index}: {response:?}");
         }
         drop(tls);
-        self.app_got(wanted);
+        self.assert_app_received(expected);
     }
 
     /// A caller of the same pool gets its own answer: nothing was left behind for it.
     #[track_caller]
-    pub(crate) fn still_serves(&self) {
-        let answer = self.caller().ask(ORDER);
-        assert_eq!((answer.status, answer.text().as_str()), (200, "GET /v1/orders/42 HTTP/1.1"));
-        self.app_got(&[Wanted::order()]);
+    pub(crate) fn assert_still_serves(&self) {
+        let response = self.connect().round_trip(ORDER_REQUEST);
+        assert_eq!((response.status, response.text().as_str()), (200, "GET /v1/orders/42 HTTP/1.1"));
+        self.assert_app_received(&[ExpectedRequest::order()]);
     }
 
     /// What the app got since the last look, once no caller is connected any more or has anything under way.
     #[track_caller]
-    pub(crate) fn app_got(&self, wanted: &[Wanted]) {
-        let seen = std::mem::take(&mut *self.node.guest(A).app.requests.lock().expect("no panic"));
-        let got: Vec<_> = seen.iter().map(|raw| Wanted::read(raw)).collect();
-        let wanted: Vec<_> = wanted.iter().map(|wanted| wanted.clone().with_caller(&self.xfcc(), &self.node)).collect();
-        assert_eq!(got, wanted, "at the app: {seen:#?}");
+    pub(crate) fn assert_app_received(&self, expected: &[ExpectedRequest]) {
+        let requests = std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().expect("no panic"));
+        let actual: Vec<_> = requests.iter().map(|raw| ExpectedRequest::parse(raw)).collect();
+        let expected: Vec<_> = expected.iter().map(|expected| expected.clone().with_proxy_headers(&self.xfcc(), &self.node)).collect();
+        assert_eq!(actual, expected, "at the app: {requests:#?}");
     }
 
-    pub(crate) fn forget(&self) {
-        self.node.guest(A).app.requests.lock().expect("no panic").clear();
+    pub(crate) fn clear_requests(&self) {
+        self.node.guest(POD_A).app.requests.lock().expect("no panic").clear();
     }
 
-    pub(crate) fn settle(&self) {
-        until("nothing is left open", || self.node.open("service-a") == 0);
+    pub(crate) fn wait_until_idle(&self) {
+        wait_until("nothing is left open", || self.node.open_connections("service-a") == 0);
     }
 
     /// The verified caller, as the app must see it.
@@ -135,30 +135,30 @@ impl Stand {
 
 /// A request as the app must get it: its line, its headers in no particular order, its body and trailers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct ExpectedRequest {
     line: String,
-    fields: Vec<String>,
+    headers: Vec<String>,
     body: String,
 }
 
-impl Wanted {
+impl ExpectedRequest {
     /// Method and target; the headers that the supervisor sets come by themselves.
     pub(crate) fn line(line: &str) -> Self {
-        let fields = vec!["host: service-a.t.nova".to_owned()];
-        Self { line: format!("{line} HTTP/1.1"), fields, body: String::new() }
+        let headers = vec!["host: service-a.t.nova".to_owned()];
+        Self { line: format!("{line} HTTP/1.1"), headers, body: String::new() }
     }
 
     pub(crate) fn order() -> Self {
         Self::line("GET /v1/orders/42")
     }
 
-    pub(crate) fn with(mut self, field: &str) -> Self {
-        self.fields.push(field.to_owned());
+    pub(crate) fn header(mut self, header: &str) -> Self {
+        self.headers.push(header.to_owned());
         self
     }
 
     pub(crate) fn host(mut self, host: &str) -> Self {
-        self.fields[0] = format!("host: {host}");
+        self.headers[0] = format!("host: {host}");
         self
     }
 
@@ -167,90 +167,90 @@ impl Wanted {
         self
     }
 
-    fn with_caller(mut self, xfcc: &str, node: &Node) -> Self {
-        self.fields.push(format!("x-forwarded-client-cert: {xfcc}"));
-        self.fields.push(format!("x-forwarded-for: {}", node.ip(99)));
-        self.fields.push("x-forwarded-proto: https".to_owned());
-        self.fields.sort();
+    fn with_proxy_headers(mut self, xfcc: &str, node: &Node) -> Self {
+        self.headers.push(format!("x-forwarded-client-cert: {xfcc}"));
+        self.headers.push(format!("x-forwarded-for: {}", node.ip(99)));
+        self.headers.push("x-forwarded-proto: https".to_owned());
+        self.headers.sort();
         self
     }
 
-    fn read(raw: &str) -> Self {
+    fn parse(raw: &str) -> Self {
         let (head, body) = raw.split_once("\r\n\r\n").unwrap_or((raw, ""));
         let mut lines = head.split("\r\n").map(str::to_owned);
         let line = lines.next().unwrap_or_default();
-        let mut fields: Vec<_> = lines.collect();
-        fields.sort();
-        let is_chunked = fields.iter().any(|field| field == "transfer-encoding: chunked");
-        Self { line, fields, body: if is_chunked { joined(body) } else { body.to_owned() } }
+        let mut headers: Vec<_> = lines.collect();
+        headers.sort();
+        let is_chunked = headers.iter().any(|header| header == "transfer-encoding: chunked");
+        Self { line, headers, body: if is_chunked { decode_chunked(body) } else { body.to_owned() } }
     }
 }
 
 /// The data of chunks, however it was cut, and the trailers as they stand.
-fn joined(chunks: &str) -> String {
-    let (mut data, mut rest) = (String::new(), chunks);
-    while let Some((size, after)) = rest.split_once("\r\n") {
+fn decode_chunked(chunks: &str) -> String {
+    let (mut data, mut remaining) = (String::new(), chunks);
+    while let Some((size, after)) = remaining.split_once("\r\n") {
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("broken chunks {chunks:?}"));
         if size == 0 {
             return format!("{data}|{}", after.trim_end_matches("\r\n"));
         }
         data.push_str(&after[..size]);
-        rest = after[size..].strip_prefix("\r\n").unwrap_or_else(|| panic!("broken chunks {chunks:?}"));
+        remaining = after[size..].strip_prefix("\r\n").unwrap_or_else(|| panic!("broken chunks {chunks:?}"));
     }
     panic!("chunks without end {chunks:?}")
 }
 
 /// An app that answers each request with its first line and notes the bytes it got, also those of half a request.
-pub(crate) fn write_down(mut link: Link, app: &App) {
+pub(crate) fn serve_and_record(mut link: GuestStream, app: &AppLog) {
     loop {
-        let mut tee = Tee { from: &mut link, seen: Vec::new() };
-        let whole = read_request(&mut tee).is_ok();
-        let seen = String::from_utf8_lossy(&tee.seen).into_owned();
-        if !whole {
-            if !seen.is_empty() {
-                app.saw(&format!("{PART}{seen}"));
+        let mut tee = Tee { inner: &mut link, captured: Vec::new() };
+        let is_complete = read_request(&mut tee).is_ok();
+        let captured = String::from_utf8_lossy(&tee.captured).into_owned();
+        if !is_complete {
+            if !captured.is_empty() {
+                app.record(&format!("{PARTIAL_PREFIX}{captured}"));
             }
             return;
         }
-        let line = seen.lines().next().unwrap_or_default();
+        let line = captured.lines().next().unwrap_or_default();
         let body = if line.starts_with("HEAD ") { "" } else { line };
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", line.len());
-        app.saw(&seen);
-        if link.write_all(answer.as_bytes()).is_err() {
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", line.len());
+        app.record(&captured);
+        if link.write_all(response.as_bytes()).is_err() {
             return;
         }
     }
 }
 
 struct Tee<'a> {
-    from: &'a mut Link,
-    seen: Vec<u8>,
+    inner: &'a mut GuestStream,
+    captured: Vec<u8>,
 }
 
 impl Read for Tee<'_> {
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        let read = self.from.read(buf)?;
-        self.seen.extend_from_slice(&buf[..read]);
+        let read = self.inner.read(buf)?;
+        self.captured.extend_from_slice(&buf[..read]);
         Ok(read)
     }
 }
 
 /// What is still to come, to the end of the connection in whichever way that is.
-pub(crate) fn rest(from: &mut impl Read) -> String {
-    let mut all = Vec::new();
-    let mut piece = [0; 4096];
+pub(crate) fn read_until_closed(reader: &mut impl Read) -> String {
+    let mut received = Vec::new();
+    let mut buf = [0; 4096];
     loop {
-        match from.read(&mut piece) {
-            Ok(read @ 1..) => all.extend_from_slice(&piece[..read]),
+        match reader.read(&mut buf) {
+            Ok(read @ 1..) => received.extend_from_slice(&buf[..read]),
             Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                panic!("the connection does not end, after {:?}", String::from_utf8_lossy(&all))
+                panic!("the connection does not end, after {:?}", String::from_utf8_lossy(&received))
             }
-            Ok(0) | Err(_) => return String::from_utf8_lossy(&all).into_owned(),
+            Ok(0) | Err(_) => return String::from_utf8_lossy(&received).into_owned(),
         }
     }
 }
 
 /// The answer to a HEAD.
-pub(crate) fn answer_to_head(from: &mut impl Read) -> nova_testkit::Answer {
-    read_answer_to(from, true).expect("an answer")
+pub(crate) fn read_head_response(reader: &mut impl Read) -> nova_testkit::HttpResponse {
+    read_response_with(reader, true).expect("an answer")
 }

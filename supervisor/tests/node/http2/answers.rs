@@ -3,70 +3,70 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, H2, Reply, find, head};
-use nova_testkit::secure::{Host, speaks};
-use nova_testkit::{A, Link, Node, Plan, X, is, issue, read_answer_to, read_head, read_request};
+use nova_testkit::h2::{Event, H2Conn, H2Response, find_field, request_headers};
+use nova_testkit::secure::{TlsUpstream, server_tls_config};
+use nova_testkit::{POD_A, GuestStream, Node, NodeOptions, POD_X, has_fields, issue_cert, read_response_with, read_head, read_request};
 use serde_json::{Value, json};
 
 /// How a server sends a body: the pieces, then the end, which may be part of the last piece.
-struct Ending {
-    pieces: &'static [usize],
-    end: End,
+struct BodyFraming {
+    frame_sizes: &'static [usize],
+    end: StreamEnd,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum StreamEnd {
     /// Is on the last piece, or on the head when there is none.
-    Last,
+    OnLastFrame,
     /// Is an empty piece of its own.
-    Empty,
+    EmptyFrame,
     /// Is an empty piece after another empty one.
-    Twice,
+    TwoEmptyFrames,
     /// Is trailers.
     Trailers,
 }
 
-const ENDINGS: &[Ending] = &[
-    Ending { pieces: &[], end: End::Last },
-    Ending { pieces: &[], end: End::Empty },
-    Ending { pieces: &[], end: End::Twice },
-    Ending { pieces: &[], end: End::Trailers },
-    Ending { pieces: &[0, 5], end: End::Last },
-    Ending { pieces: &[5], end: End::Empty },
-    Ending { pieces: &[5, 0, 5], end: End::Empty },
-    Ending { pieces: &[5, 0], end: End::Trailers },
-    Ending { pieces: &[4096, 4096, 1], end: End::Twice },
-    Ending { pieces: &[16_384, 16_384, 16_384, 16_383], end: End::Empty },
+const FRAMINGS: &[BodyFraming] = &[
+    BodyFraming { frame_sizes: &[], end: StreamEnd::OnLastFrame },
+    BodyFraming { frame_sizes: &[], end: StreamEnd::EmptyFrame },
+    BodyFraming { frame_sizes: &[], end: StreamEnd::TwoEmptyFrames },
+    BodyFraming { frame_sizes: &[], end: StreamEnd::Trailers },
+    BodyFraming { frame_sizes: &[0, 5], end: StreamEnd::OnLastFrame },
+    BodyFraming { frame_sizes: &[5], end: StreamEnd::EmptyFrame },
+    BodyFraming { frame_sizes: &[5, 0, 5], end: StreamEnd::EmptyFrame },
+    BodyFraming { frame_sizes: &[5, 0], end: StreamEnd::Trailers },
+    BodyFraming { frame_sizes: &[4096, 4096, 1], end: StreamEnd::TwoEmptyFrames },
+    BodyFraming { frame_sizes: &[16_384, 16_384, 16_384, 16_383], end: StreamEnd::EmptyFrame },
     // The whole window of a stream: what ends it then must need no room.
-    Ending { pieces: &[16_384; 16], end: End::Empty },
-    Ending { pieces: &[16_384; 16], end: End::Trailers },
+    BodyFraming { frame_sizes: &[16_384; 16], end: StreamEnd::EmptyFrame },
+    BodyFraming { frame_sizes: &[16_384; 16], end: StreamEnd::Trailers },
 ];
 
-impl Ending {
+impl BodyFraming {
     fn body(&self) -> Vec<u8> {
-        (0..self.pieces.iter().sum()).map(|at: usize| u8::try_from(at % 251).expect("small")).collect()
+        (0..self.frame_sizes.iter().sum()).map(|index: usize| u8::try_from(index % 251).expect("small")).collect()
     }
 
-    fn send<S: Read + Write>(&self, h2: &mut H2<S>, stream: u32, method: &str, status: &str, is_announced: bool) {
+    fn send<S: Read + Write>(&self, h2: &mut H2Conn<S>, stream: u32, method: &str, status: &str, has_length: bool) {
         let body = self.body();
         let length = body.len().to_string();
         let mut fields = vec![(":status", status)];
-        if is_announced {
+        if has_length {
             fields.push(("content-length", &length));
         }
-        let sends = method != "HEAD" && status == "200";
-        let pieces = if sends { self.pieces } else { &[] };
-        h2.headers(stream, &fields, pieces.is_empty() && self.end == End::Last);
-        let mut from = 0;
-        for (at, piece) in pieces.iter().enumerate() {
-            h2.data(stream, &body[from..from + piece], self.end == End::Last && at + 1 == pieces.len());
-            from += piece;
+        let has_body = method != "HEAD" && status == "200";
+        let frame_sizes = if has_body { self.frame_sizes } else { &[] };
+        h2.headers(stream, &fields, frame_sizes.is_empty() && self.end == StreamEnd::OnLastFrame);
+        let mut offset = 0;
+        for (index, size) in frame_sizes.iter().enumerate() {
+            h2.data(stream, &body[offset..offset + size], self.end == StreamEnd::OnLastFrame && index + 1 == frame_sizes.len());
+            offset += size;
         }
         match self.end {
-            End::Last => {}
-            End::Trailers if sends => h2.headers(stream, &[("x-sum", "1")], true),
-            End::Empty | End::Trailers => h2.data(stream, &[], true),
-            End::Twice => {
+            StreamEnd::OnLastFrame => {}
+            StreamEnd::Trailers if has_body => h2.headers(stream, &[("x-sum", "1")], true),
+            StreamEnd::EmptyFrame | StreamEnd::Trailers => h2.data(stream, &[], true),
+            StreamEnd::TwoEmptyFrames => {
                 h2.data(stream, &[], false);
                 // As a server that finds out later that this was all.
                 std::thread::sleep(Duration::from_millis(5));
@@ -77,19 +77,19 @@ impl Ending {
 }
 
 /// A host that answers `/v1/<ending>/<status>/<announced>`, and notes what it is told of streams that it has answered.
-fn host(node: &Node) -> Host {
-    let certificate = issue(&node.web, "spiffe://web/api", "api.test");
-    Host::start(&format!("{}:9443", node.ip(80)), speaks(&certificate, &["h2"]), |connection, tls| {
-        let Ok(mut h2) = H2::server(tls) else { return };
-        while let Ok(event) = h2.event() {
+fn start_upstream(node: &Node) -> TlsUpstream {
+    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
+    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2"]), |connection, tls| {
+        let Ok(mut h2) = H2Conn::server(tls) else { return };
+        while let Ok(event) = h2.next_event() {
             match event {
                 Event::Headers { stream, fields, .. } => {
-                    let (method, path) = find(&fields, ":method").zip(find(&fields, ":path")).expect("a request");
-                    let words: Vec<_> = path.split('/').collect();
-                    let ending = &ENDINGS[words[2].parse::<usize>().expect("a number")];
-                    ending.send(&mut h2, stream, method, words[3], words[4] == "announced");
+                    let (method, path) = find_field(&fields, ":method").zip(find_field(&fields, ":path")).expect("a request");
+                    let segments: Vec<_> = path.split('/').collect();
+                    let framing = &FRAMINGS[segments[2].parse::<usize>().expect("a number")];
+                    framing.send(&mut h2, stream, method, segments[3], segments[4] == "announced");
                 }
-                Event::Reset { stream, code } => connection.saw(format!("stream {stream} is reset with {code}")),
+                Event::Reset { stream, code } => connection.record(format!("stream {stream} is reset with {code}")),
                 _ => {}
             }
         }
@@ -97,122 +97,122 @@ fn host(node: &Node) -> Host {
 }
 
 /// Each ending with each method and status, with and without a length in the head.
-fn each(mut ask: impl FnMut(&Ending, &str, u16, &str)) -> usize {
-    let mut asked = 0;
-    for (at, ending) in ENDINGS.iter().enumerate() {
+fn for_each_case(mut send_request: impl FnMut(&BodyFraming, &str, u16, &str)) -> usize {
+    let mut request_count = 0;
+    for (index, framing) in FRAMINGS.iter().enumerate() {
         for (method, status) in [("GET", 200), ("HEAD", 200), ("GET", 204), ("GET", 304)] {
             for length in ["announced", "open"] {
                 // RFC 9110, section 8.6: there is none in a 204.
                 if (status, length) != (204, "announced") {
-                    ask(ending, method, status, &format!("/v1/{at}/{status}/{length}"));
-                    asked += 1;
+                    send_request(framing, method, status, &format!("/v1/{index}/{status}/{length}"));
+                    request_count += 1;
                 }
             }
         }
     }
-    asked
+    request_count
 }
 
-fn start() -> Node {
-    Node::with(Plan::default().edit_rule("x-to-api", json!({"http": {"methods": ["GET", "HEAD"]}})))
+fn start_node() -> Node {
+    Node::start_with(NodeOptions::default().edit_rule("x-to-api", json!({"http": {"methods": ["GET", "HEAD"]}})))
 }
 
 /// Every line says that all went well, and no stream of the host was reset.
-fn all_done(node: &Node, host: &Host, asked: usize) {
-    let is_asked =
-        |line: &Value| is(line, &[("kind", "request"), ("direction", "egress")]) && line["method"] != "CONNECT";
-    let lines = node.audited(asked, is_asked);
-    for line in lines {
-        assert!(is(&line, &[("verdict", "allow"), ("close", "done")]), "{line}");
+fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usize) {
+    let is_egress_request =
+        |record: &Value| has_fields(record, &[("kind", "request"), ("direction", "egress")]) && record["method"] != "CONNECT";
+    let records = node.wait_for_records(request_count, is_egress_request);
+    for record in records {
+        assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done")]), "{record}");
     }
     // The library waits for the length that a 304 announces, and says PROTOCOL_ERROR when that caller has its answer already.
-    let resets: Vec<_> = host.log.all().into_iter().filter(|seen| !seen.head.ends_with("with 1")).collect();
+    let resets: Vec<_> = upstream.log.requests().into_iter().filter(|entry| !entry.head.ends_with("with 1")).collect();
     assert_eq!(resets, []);
 }
 
 #[test]
-fn an_answer_in_http2_arrives_whole_in_http2_however_it_ends() {
-    let node = start();
-    let host = host(&node);
-    let mut link = node.proxy(X);
+fn relays_h2_response_to_h2_client() {
+    let node = start_node();
+    let upstream = start_upstream(&node);
+    let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
     assert!(read_head(&mut link).expect("an answer").starts_with("HTTP/1.1 200"));
-    let mut h2 = H2::client(link);
+    let mut h2 = H2Conn::client(link);
     let mut stream = 1;
-    let asked = each(|ending, method, status, path| {
+    let request_count = for_each_case(|framing, method, status, path| {
         h2.headers(
             stream,
             &[(":method", method), (":scheme", "http"), (":authority", "api.test:9443"), (":path", path)],
             true,
         );
-        let reply = h2.reply(stream);
+        let reply = h2.read_response(stream);
         stream += 2;
-        check(ending, method, status, path, &reply);
+        assert_response(framing, method, status, path, &reply);
     });
-    all_done(&node, &host, asked);
+    assert_all_completed(&node, &upstream, request_count);
 }
 
-fn check(ending: &Ending, method: &str, status: u16, path: &str, reply: &Reply) {
+fn assert_response(framing: &BodyFraming, method: &str, status: u16, path: &str, reply: &H2Response) {
     assert_eq!((reply.status(), reply.reset), (status, None), "{method} {path}");
-    let sends = (method, status) == ("GET", 200);
-    let wanted = if sends { ending.body() } else { Vec::new() };
-    assert!(reply.body == wanted, "{method} {path}: {} bytes", reply.body.len());
-    let has_trailers = sends && ending.end == End::Trailers;
-    assert_eq!(find(&reply.trailers, "x-sum"), has_trailers.then_some("1"), "{method} {path}");
-    let length = path.ends_with("announced").then(|| ending.body().len().to_string());
+    let has_body = (method, status) == ("GET", 200);
+    let expected = if has_body { framing.body() } else { Vec::new() };
+    assert!(reply.body == expected, "{method} {path}: {} bytes", reply.body.len());
+    let has_trailers = has_body && framing.end == StreamEnd::Trailers;
+    assert_eq!(find_field(&reply.trailers, "x-sum"), has_trailers.then_some("1"), "{method} {path}");
+    let length = path.ends_with("announced").then(|| framing.body().len().to_string());
     assert_eq!(reply.get("content-length"), length.as_deref(), "{method} {path}");
 }
 
 #[test]
-fn an_answer_in_http2_arrives_whole_in_http1_and_its_line_says_so() {
-    let node = start();
-    let host = host(&node);
-    let mut link = node.proxy(X);
-    let asked = each(|ending, method, status, path| {
+fn relays_h2_response_to_http1_client() {
+    let node = start_node();
+    let upstream = start_upstream(&node);
+    let mut link = node.connect_proxy(POD_X);
+    let request_count = for_each_case(|framing, method, status, path| {
         link.send(format!("{method} http://api.test:9443{path} HTTP/1.1\r\nHost: api.test:9443\r\n\r\n"));
-        let answer = read_answer_to(&mut link, method == "HEAD").expect("an answer");
-        let wanted = if (method, status) == ("GET", 200) { ending.body() } else { Vec::new() };
-        assert!(answer.status == status && answer.body == wanted, "{method} {path}: {}", answer.head);
+        let response = read_response_with(&mut link, method == "HEAD").expect("an answer");
+        let expected = if (method, status) == ("GET", 200) { framing.body() } else { Vec::new() };
+        assert!(response.status == status && response.body == expected, "{method} {path}: {}", response.head);
     });
-    all_done(&node, &host, asked);
+    assert_all_completed(&node, &upstream, request_count);
 }
 
 /// Sends each piece when the one before is on its way.
-fn late(link: &mut Link, pieces: &[&str]) -> io::Result<()> {
-    for piece in pieces {
-        link.write_all(piece.as_bytes())?;
+fn write_slowly(link: &mut GuestStream, chunks: &[&str]) -> io::Result<()> {
+    for chunk in chunks {
+        link.write_all(chunk.as_bytes())?;
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
 }
 
 #[test]
-fn an_answer_in_http1_whose_end_comes_late_arrives_whole_in_http2() {
-    const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-    const PIECES: &[&[&str]] = &[
+fn relays_slow_http1_response_to_h2_client() {
+    const CHUNKED_HEAD: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+    const RESPONSES: &[&[&str]] = &[
         &["HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n", "he", "llo"],
-        &[CHUNKED, "5\r\nhello\r\n", "0\r\n\r\n"],
-        &[CHUNKED, "2\r\nhe\r\n3\r\nllo\r\n0\r\n", "\r\n"],
-        &[CHUNKED, "5\r\nhello", "\r\n", "0\r\n\r\n"],
+        &[CHUNKED_HEAD, "5\r\nhello\r\n", "0\r\n\r\n"],
+        &[CHUNKED_HEAD, "2\r\nhe\r\n3\r\nllo\r\n0\r\n", "\r\n"],
+        &[CHUNKED_HEAD, "5\r\nhello", "\r\n", "0\r\n\r\n"],
         &["HTTP/1.1 200 OK\r\n\r\n", "hel", "lo"],
         &["HTTP/1.0 200 OK\r\n\r\nhello"],
     ];
     let node = Node::start();
-    node.guest(A).serve(move |mut link, _| {
+    node.guest(POD_A).serve(move |mut link, _| {
         while let Ok(request) = read_request(&mut link) {
-            let at: usize = request.split(['/', ' ']).nth(4).and_then(|word| word.parse().ok()).expect("a number");
-            if late(&mut link, PIECES[at]).is_err() || at >= 4 {
+            let index: usize = request.split(['/', ' ']).nth(4).and_then(|segment| segment.parse().ok()).expect("a number");
+            if write_slowly(&mut link, RESPONSES[index]).is_err() || index >= 4 {
                 return;
             }
         }
     });
-    let mut h2 = super::support::as_x(&node);
-    for at in 0..PIECES.len() {
-        let stream = u32::try_from(2 * at + 1).expect("small");
-        h2.headers(stream, &head("GET", &format!("/v1/orders/{at}")), true);
-        let reply = h2.reply(stream);
-        assert_eq!((reply.status(), reply.text().as_str(), reply.reset), (200, "hello", None), "{at}");
+    let mut h2 = super::support::connect_as_x(&node);
+    for index in 0..RESPONSES.len() {
+        let stream = u32::try_from(2 * index + 1).expect("small");
+        h2.headers(stream, &request_headers("GET", &format!("/v1/orders/{index}")), true);
+        let reply = h2.read_response(stream);
+        assert_eq!((reply.status(), reply.text().as_str(), reply.reset), (200, "hello", None), "{index}");
     }
-    let lines = node.audited(PIECES.len(), |line| is(line, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(lines.iter().all(|line| line["close"] == "done" && line["bytes_out"] == 5), "{lines:#?}");
+    let records = node.wait_for_records(RESPONSES.len(), |record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    assert!(records.iter().all(|record| record["close"] == "done" && record["bytes_out"] == 5), "{records:#?}");
 }

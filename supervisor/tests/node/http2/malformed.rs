@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_testkit::h2::PROTOCOL_ERROR;
-use nova_testkit::{A, Node, read_request};
+use nova_testkit::{POD_A, Node, read_request};
 
-use super::support::{as_x, plan, with};
+use super::support::{connect_as_x, plan, head_with};
 
 #[test]
-fn authority_and_host_name_one_destination() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
+fn requires_matching_authority_and_host() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
     let base = [(":method", "GET"), (":scheme", "https"), (":path", "/v1/orders/1")];
     let cases: [(&[(&str, &str)], u16); 9] = [
         (&[(":authority", "service-a.t.nova"), ("host", "b.t.nova")], 400),
@@ -25,31 +25,31 @@ fn authority_and_host_name_one_destination() {
         (&[("host", "service-a.t.nova")], 200),
         (&[(":authority", "SERVICE-A.t.nova"), ("host", "service-a.t.nova")], 200),
     ];
-    for (at, (more, status)) in cases.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(at).expect("few");
+    for (index, (host_fields, status)) in cases.into_iter().enumerate() {
+        let stream = 1 + 2 * u32::try_from(index).expect("few");
         let mut fields = base.to_vec();
-        fields.extend(more.iter().filter(|(name, _)| name.starts_with(':')));
-        fields.extend(more.iter().filter(|(name, _)| !name.starts_with(':')));
+        fields.extend(host_fields.iter().filter(|(name, _)| name.starts_with(':')));
+        fields.extend(host_fields.iter().filter(|(name, _)| !name.starts_with(':')));
         h2.headers(stream, &fields, true);
-        assert_eq!(h2.reply(stream).status(), status, "{more:?}");
+        assert_eq!(h2.read_response(stream).status(), status, "{host_fields:?}");
     }
     // No authority of that kind leaves the library that reads the frames.
     h2.headers(31, &[base[0], base[1], (":authority", "user@service-a.t.nova"), base[2]], true);
-    let reply = h2.reply(31);
-    assert!(reply.reset == Some(PROTOCOL_ERROR) || reply.status() == 400, "{reply:?}");
-    let seen = node.guest(A).app.seen();
-    assert_eq!(seen.len(), 2, "{seen:?}");
+    let response = h2.read_response(31);
+    assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{response:?}");
+    let requests = node.guest(POD_A).app.requests();
+    assert_eq!(requests.len(), 2, "{requests:?}");
     assert!(
-        seen.iter().all(|request| request.to_ascii_lowercase().contains("\r\nhost: service-a.t.nova\r\n")),
-        "{seen:?}"
+        requests.iter().all(|request| request.to_ascii_lowercase().contains("\r\nhost: service-a.t.nova\r\n")),
+        "{requests:?}"
     );
-    node.audited(2, |line| line["detail"] == "authority_mismatch");
+    node.wait_for_records(2, |record| record["detail"] == "authority_mismatch");
 }
 
 #[test]
-fn paths_that_two_parsers_read_in_two_ways_reach_nobody() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
+fn rejects_ambiguous_paths() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
     let paths = [
         "/v1/orders/../admin",
         "/v1/orders/%2e%2e/admin",
@@ -70,19 +70,19 @@ fn paths_that_two_parsers_read_in_two_ways_reach_nobody() {
         "https://service-a.t.nova/v1/orders/1",
         "",
     ];
-    for (at, path) in paths.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(at).expect("few");
-        let reply = h2.ask(stream, "GET", path);
-        assert!(reply.reset == Some(PROTOCOL_ERROR) || reply.status() == 400, "{path}: {reply:?}");
+    for (index, path) in paths.into_iter().enumerate() {
+        let stream = 1 + 2 * u32::try_from(index).expect("few");
+        let response = h2.round_trip(stream, "GET", path);
+        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{path}: {response:?}");
     }
-    assert_eq!(node.guest(A).app.seen(), [""; 0]);
+    assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
 }
 
 #[test]
-fn fields_that_frame_twice_or_lie_are_refused() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
-    let refused: [&[(&str, &str)]; 17] = [
+fn rejects_invalid_header_fields() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
+    let cases: [&[(&str, &str)]; 17] = [
         &[("transfer-encoding", "chunked")],
         &[("transfer-encoding", "identity"), ("content-length", "5")],
         &[("transfer_encoding", "chunked")],
@@ -102,53 +102,53 @@ fn fields_that_frame_twice_or_lie_are_refused() {
         &[("expect", "something")],
     ];
     let mut stream = 1;
-    for fields in refused {
-        h2.headers(stream, &with("POST", "/v1/orders/1", fields), false);
+    for fields in cases {
+        h2.headers(stream, &head_with("POST", "/v1/orders/1", fields), false);
         h2.data(stream, b"hello", true);
-        let reply = h2.reply(stream);
-        assert!(reply.reset == Some(PROTOCOL_ERROR) || reply.status() == 400, "{fields:?}: {reply:?}");
+        let response = h2.read_response(stream);
+        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
         stream += 2;
     }
     // Bytes that a line of HTTP/1 cannot hold, in names and values.
     for (name, value) in
         [("x", "a\r\nx-evil: 1"), ("x", "a\0b"), ("X-Upper", "a"), ("x y", "a"), ("x:", "a"), ("", "a")]
     {
-        let mut h2 = as_x(&node);
-        h2.headers(1, &with("GET", "/v1/orders/1", &[(name, value)]), true);
-        match h2.try_reply(1) {
-            Ok(reply) => assert!(reply.reset == Some(PROTOCOL_ERROR) || reply.status() == 400, "{name:?}: {reply:?}"),
+        let mut h2 = connect_as_x(&node);
+        h2.headers(1, &head_with("GET", "/v1/orders/1", &[(name, value)]), true);
+        match h2.try_read_response(1) {
+            Ok(response) => assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{name:?}: {response:?}"),
             Err(error) => assert!(error.to_string().starts_with("GOAWAY"), "{name:?}: {error}"),
         }
     }
-    assert_eq!(node.guest(A).app.seen(), [""; 0]);
+    assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
 }
 
 #[test]
-fn a_body_of_another_length_than_announced_is_no_request() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
-    h2.headers(1, &with("POST", "/v1/orders/1", &[("content-length", "5")]), false);
+fn rejects_content_length_mismatch() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
+    h2.headers(1, &head_with("POST", "/v1/orders/1", &[("content-length", "5")]), false);
     h2.data(1, b"hello and more", true);
-    let over = h2.reply(1);
-    h2.headers(3, &with("POST", "/v1/orders/1", &[("content-length", "5")]), false);
+    let too_long = h2.read_response(1);
+    h2.headers(3, &head_with("POST", "/v1/orders/1", &[("content-length", "5")]), false);
     h2.data(3, b"hel", true);
-    let under = h2.reply(3);
-    assert_eq!([over.reset, under.reset], [Some(PROTOCOL_ERROR); 2], "{over:?} {under:?}");
+    let too_short = h2.read_response(3);
+    assert_eq!([too_long.reset, too_short.reset], [Some(PROTOCOL_ERROR); 2], "{too_long:?} {too_short:?}");
     // Whatever began to reach the app never became a whole request there.
-    assert_eq!(node.guest(A).app.seen(), [""; 0]);
-    assert_eq!(h2.ask(5, "GET", "/v1/orders/1").status(), 200);
+    assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
+    assert_eq!(h2.round_trip(5, "GET", "/v1/orders/1").status(), 200);
 }
 
 #[test]
-fn methods_that_are_not_carried_are_refused() {
-    let node = Node::with(plan());
-    let mut h2 = as_x(&node);
+fn rejects_unsupported_methods() {
+    let node = Node::start_with(plan());
+    let mut h2 = connect_as_x(&node);
     for (stream, method) in [(1, "TRACE"), (3, "TRACK")] {
-        let status = h2.ask(stream, method, "/v1/orders/1").status();
+        let status = h2.round_trip(stream, method, "/v1/orders/1").status();
         assert!([400, 403].contains(&status), "{method}: {status}");
     }
     h2.headers(5, &[(":method", "CONNECT"), (":authority", "service-a.t.nova:443")], false);
-    assert_eq!(h2.reply(5).status(), 400);
+    assert_eq!(h2.read_response(5).status(), 400);
     // RFC 8441 is not on offer.
     let extended = [
         (":method", "CONNECT"),
@@ -158,16 +158,16 @@ fn methods_that_are_not_carried_are_refused() {
         (":authority", "service-a.t.nova"),
     ];
     h2.headers(7, &extended, false);
-    let reply = h2.reply(7);
-    assert!(reply.reset == Some(PROTOCOL_ERROR) || reply.status() >= 400, "{reply:?}");
-    assert_eq!(node.guest(A).app.seen(), [""; 0]);
-    assert_eq!(h2.ask(9, "GET", "/v1/orders/1").status(), 200);
+    let response = h2.read_response(7);
+    assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() >= 400, "{response:?}");
+    assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
+    assert_eq!(h2.round_trip(9, "GET", "/v1/orders/1").status(), 200);
 }
 
 #[test]
-fn answers_that_are_not_one_message_become_502() {
-    let node = Node::with(plan());
-    let answers: [&str; 6] = [
+fn maps_malformed_response_to_502() {
+    let node = Node::start_with(plan());
+    let responses: [&str; 6] = [
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "HTTP/1.1 200 OK\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 0\r\n\r\n",
@@ -175,28 +175,28 @@ fn answers_that_are_not_one_message_become_502() {
         "HTTP/2.0 200 OK\r\n\r\n",
         "hello\r\n\r\n",
     ];
-    let turn = Arc::<AtomicUsize>::default();
-    let at = Arc::clone(&turn);
-    node.guest(A).serve(move |mut link, _| {
+    let current_case = Arc::<AtomicUsize>::default();
+    let app_case = Arc::clone(&current_case);
+    node.guest(POD_A).serve(move |mut link, _| {
         if read_request(&mut link).is_ok() {
-            let answer = answers[at.load(Ordering::SeqCst) % answers.len()];
-            link.send(answer);
+            let raw_response = responses[app_case.load(Ordering::SeqCst) % responses.len()];
+            link.send(raw_response);
         }
     });
-    let mut h2 = as_x(&node);
-    for (n, answer) in answers.into_iter().enumerate() {
-        turn.store(n, Ordering::SeqCst);
-        assert_eq!(h2.ask(1 + 2 * u32::try_from(n).expect("few"), "GET", "/v1/orders/1").status(), 502, "{answer:?}");
+    let mut h2 = connect_as_x(&node);
+    for (n, raw_response) in responses.into_iter().enumerate() {
+        current_case.store(n, Ordering::SeqCst);
+        assert_eq!(h2.round_trip(1 + 2 * u32::try_from(n).expect("few"), "GET", "/v1/orders/1").status(), 502, "{raw_response:?}");
     }
     // A flood of interim answers.
-    node.guest(A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let _ = link.write_all("HTTP/1.1 103 Early Hints\r\n\r\n".repeat(1000).as_bytes());
         }
     });
-    assert_eq!(h2.ask(41, "GET", "/v1/orders/1").status(), 502);
+    assert_eq!(h2.round_trip(41, "GET", "/v1/orders/1").status(), 502);
     // What would speak for us, or for another way to the app.
-    node.guest(A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             link.send(
                 "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Nova-Decision-Id: forged\r\nAlt-Svc: h3=\":443\"\r\n\
@@ -204,7 +204,7 @@ fn answers_that_are_not_one_message_become_502() {
             );
         }
     });
-    let reply = h2.ask(43, "GET", "/v1/orders/1");
-    assert_eq!(reply.get("x-fine"), Some("fine"), "{reply:?}");
-    assert!(!format!("{:?}", reply.fields).contains("forged") && reply.get("alt-svc").is_none(), "{reply:?}");
+    let response = h2.round_trip(43, "GET", "/v1/orders/1");
+    assert_eq!(response.get("x-fine"), Some("fine"), "{response:?}");
+    assert!(!format!("{:?}", response.fields).contains("forged") && response.get("alt-svc").is_none(), "{response:?}");
 }

@@ -2,14 +2,14 @@
 
 use std::net::TcpStream;
 
-use nova_testkit::h2::{H2, head};
-use nova_testkit::{App, HTTPS, Link, Node, Plan, RULES, Tls, dial, read_request};
+use nova_testkit::h2::{H2Conn, request_headers};
+use nova_testkit::{AppLog, HTTPS_PORT, GuestStream, Node, NodeOptions, RULES, TlsClient, dial, read_request};
 
 /// A port without TLS on which HTTP is spoken.
-const PLAIN: u16 = 8080;
+const PLAINTEXT_PORT: u16 = 8080;
 
-pub(crate) fn plan() -> Plan {
-    Plan {
+pub(crate) fn plan() -> NodeOptions {
+    NodeOptions {
         rules: format!(
             "{RULES}  - id: outside-to-a-plain
     tenant: t
@@ -18,28 +18,28 @@ pub(crate) fn plan() -> Plan {
     http: {{methods: [GET, POST], paths: ['/v1/orders/**']}}
 "
         ),
-        ..Plan::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
+        ..NodeOptions::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
     }
 }
 
-pub(crate) fn plain(node: &Node) -> TcpStream {
-    dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).expect("connected")
+pub(crate) fn connect_plaintext(node: &Node) -> TcpStream {
+    dial(&node.ip(99), &format!("{}:{PLAINTEXT_PORT}", node.ip(21))).expect("connected")
 }
 
-pub(crate) fn as_x(node: &Node) -> H2<Tls> {
-    node.call_h2(&node.svid("x"), HTTPS)
+pub(crate) fn connect_as_x(node: &Node) -> H2Conn<TlsClient> {
+    node.connect_h2(&node.svid("x"), HTTPS_PORT)
 }
 
-pub(crate) fn with<'a>(method: &'a str, path: &'a str, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
-    let mut fields = head(method, path);
-    fields.extend(more);
+pub(crate) fn head_with<'a>(method: &'a str, path: &'a str, extra_headers: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    let mut fields = request_headers(method, path);
+    fields.extend(extra_headers);
     fields
 }
 
 /// Answers `/endless` with a head and one piece, anything else at once.
-pub(crate) fn endless(mut link: Link, app: &App) {
+pub(crate) fn endless_app(mut link: GuestStream, app: &AppLog) {
     while let Ok(request) = read_request(&mut link) {
-        app.saw(&request);
+        app.record(&request);
         if request.contains("/endless") {
             link.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\npiece\r\n");
         } else {

@@ -8,67 +8,67 @@ use std::sync::Arc;
 use std::{fs, thread};
 
 use nix::sys::signal::Signal;
-use nova_testkit::pair::Second;
-use nova_testkit::relay::Relay;
-use nova_testkit::unshared::inside_with_loopback;
-use nova_testkit::{A, HTTPS, Node, Plan, Tls, Upstream, X, config, dial, until};
+use nova_testkit::pair::SecondSupervisor;
+use nova_testkit::relay::TestRelay;
+use nova_testkit::unshared::enter_netns_with_loopback;
+use nova_testkit::{POD_A, HTTPS_PORT, Node, NodeOptions, TlsClient, Upstream, POD_X, client_config, dial, wait_until};
 use serde_json::json;
 
-use self::support::{answers, callers, ids, is_answered, through};
+use self::support::{ingress_succeeds, connect_clients, decision_ids, proxy_request_succeeds, connect_via_relay};
 
 /// Callers that come together. That all of them come to the same one of two instances has odds of one to 2^39.
-const MANY: usize = 40;
+const CLIENT_COUNT: usize = 40;
 
 #[test]
-fn a_killed_instance_takes_its_own_callers_with_it_and_the_other_has_all_new_ones_at_once() {
+fn ingress_fails_over_on_kill() {
     let node = Node::start();
-    let second = Second::beside(&node);
-    let mut open = callers(&node, MANY);
-    until("each is counted by one of them", || node.open("service-a") + second.open("service-a") == MANY as u64);
-    let stays = usize::try_from(second.open("service-a")).expect("few");
-    assert!(0 < stays && stays < MANY, "{stays} of {MANY} came to the second");
-    until("each request is in one of the logs", || ids(&node.audit()).len() + ids(&second.audit()).len() == MANY);
-    assert!(ids(&node.audit()).is_disjoint(&ids(&second.audit())));
+    let second = SecondSupervisor::start_serving(&node);
+    let mut open = connect_clients(&node, CLIENT_COUNT);
+    wait_until("each is counted by one of them", || node.open_connections("service-a") + second.open_connections("service-a") == CLIENT_COUNT as u64);
+    let on_second = usize::try_from(second.open_connections("service-a")).expect("few");
+    assert!(0 < on_second && on_second < CLIENT_COUNT, "{on_second} of {CLIENT_COUNT} came to the second");
+    wait_until("each request is in one of the logs", || decision_ids(&node.audit_records()).len() + decision_ids(&second.audit_records()).len() == CLIENT_COUNT);
+    assert!(decision_ids(&node.audit_records()).is_disjoint(&decision_ids(&second.audit_records())));
 
     node.kill();
-    let new = callers(&node, MANY);
-    assert_eq!(open.iter_mut().filter_map(|tls| answers(tls).then_some(())).count(), stays);
-    drop(new);
+    let new_connections = connect_clients(&node, CLIENT_COUNT);
+    assert_eq!(open.iter_mut().filter_map(|tls| ingress_succeeds(tls).then_some(())).count(), on_second);
+    drop(new_connections);
 }
 
 #[test]
-fn an_app_calls_through_both_instances_and_notices_nothing_new_when_one_is_killed() {
-    let node = Node::with(Plan { half_close: false, ..Plan::default() });
-    let second = Second::beside(&node);
+fn egress_fails_over_on_kill() {
+    let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
+    let second = SecondSupervisor::start_serving(&node);
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let relay = Relay::start(node.dir.path(), X, &json!({"host_ports": [15001, 15002]}));
+    let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"host_ports": [15001, 15002]}));
     let mut calls = Vec::new();
     // The relay first has to learn that both are there. What went to one of them until then, the other one gets afterwards.
-    until("both have the same", || {
-        calls.push(through(&relay));
-        calls.len() >= 20 && node.open("x").abs_diff(second.open("x")) <= 1
+    wait_until("both have the same", || {
+        calls.push(connect_via_relay(&relay));
+        calls.len() >= 20 && node.open_connections("x").abs_diff(second.open_connections("x")) <= 1
     });
 
     second.kill();
-    let new: Vec<_> = (0..MANY).map(|_| through(&relay)).collect();
-    let stay = calls.iter_mut().filter_map(|app| is_answered(app).then_some(())).count();
-    assert!(stay.abs_diff(calls.len() / 2) <= 2, "{stay} of {} calls went through the one that lives", calls.len());
-    drop(new);
+    let new_connections: Vec<_> = (0..CLIENT_COUNT).map(|_| connect_via_relay(&relay)).collect();
+    let survivors = calls.iter_mut().filter_map(|app| proxy_request_succeeds(app).then_some(())).count();
+    assert!(survivors.abs_diff(calls.len() / 2) <= 2, "{survivors} of {} calls went through the one that lives", calls.len());
+    drop(new_connections);
 }
 
 /// How many callers are served of those whom an instance never accepted, when it gets these signals.
-fn served_after(signals: &[Signal]) -> usize {
+fn count_served_after_signals(signals: &[Signal]) -> usize {
     // Who stops waits for them for as long as a busy machine needs.
-    let node = Node::with(Plan::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
-    let _second = Second::beside(&node);
-    let (from, to) = (node.ip(99), format!("{}:{HTTPS}", node.ip(21)));
-    let who = config(Some(&node.svid("x")));
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
+    let _second = SecondSupervisor::start_serving(&node);
+    let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
+    let tls_config = client_config(Some(&node.svid("x")));
     node.freeze();
-    let waiting: Vec<_> = (0..MANY).map(|_| dial(&from, &to).expect("the kernel connects")).collect();
+    let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).expect("the kernel connects")).collect();
     signals.iter().for_each(|signal| node.signal(*signal));
     let call = |tcp| {
-        let who = Arc::clone(&who);
-        thread::spawn(move || Tls::over(tcp, who, "service-a.t.nova").is_ok_and(|mut tls| answers(&mut tls)))
+        let tls_config = Arc::clone(&tls_config);
+        thread::spawn(move || TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls)))
     };
     let calls: Vec<_> = waiting.into_iter().map(call).collect();
     calls.into_iter().map(|call| call.join().expect("no panic")).filter(|is_served| *is_served).count()
@@ -76,46 +76,46 @@ fn served_after(signals: &[Signal]) -> usize {
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn callers_whom_a_killed_instance_never_accepted_come_to_the_other_one() {
-    if !inside_with_loopback(&callers_whom_a_killed_instance_never_accepted_come_to_the_other_one) {
+fn migrates_accept_queue_on_kill() {
+    if !enter_netns_with_loopback(&migrates_accept_queue_on_kill) {
         return;
     }
-    let migrate = |value| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", value).expect("Linux 5.14 or later");
-    migrate("1");
-    assert_eq!(served_after(&[Signal::SIGKILL]), MANY);
+    let set_migrate_req = |value| fs::write("/proc/sys/net/ipv4/tcp_migrate_req", value).expect("Linux 5.14 or later");
+    set_migrate_req("1");
+    assert_eq!(count_served_after_signals(&[Signal::SIGKILL]), CLIENT_COUNT);
     // It is this setting that does it.
-    migrate("0");
-    let served = served_after(&[Signal::SIGKILL]);
-    assert!(served < MANY, "all of {served} were served without it");
+    set_migrate_req("0");
+    let served = count_served_after_signals(&[Signal::SIGKILL]);
+    assert!(served < CLIENT_COUNT, "all of {served} were served without it");
 }
 
 #[test]
-fn an_instance_that_is_told_to_stop_serves_those_who_wait_for_it() {
-    assert_eq!(served_after(&[Signal::SIGTERM, Signal::SIGCONT]), MANY);
+fn serves_accept_queue_on_sigterm() {
+    assert_eq!(count_served_after_signals(&[Signal::SIGTERM, Signal::SIGCONT]), CLIENT_COUNT);
 }
 
 /// Callers whom the app leaves without an answer: nobody else gets their places.
-fn call_in_vain(node: &Node) {
-    let (from, to) = (node.ip(99), format!("{}:{HTTPS}", node.ip(21)));
-    let who = config(Some(&node.svid("x")));
-    for _ in 0..MANY {
-        let (tcp, who) = (dial(&from, &to).expect("connected"), Arc::clone(&who));
-        thread::spawn(move || Tls::over(tcp, who, "service-a.t.nova").is_ok_and(|mut tls| answers(&mut tls)));
+fn spawn_stalled_clients(node: &Node) {
+    let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
+    let tls_config = client_config(Some(&node.svid("x")));
+    for _ in 0..CLIENT_COUNT {
+        let (tcp, tls_config) = (dial(&source, &address).expect("connected"), Arc::clone(&tls_config));
+        thread::spawn(move || TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls)));
     }
 }
 
 #[test]
-fn a_cap_holds_for_both_instances_together_and_the_one_that_is_left_has_all_of_it() {
-    let plan = || Plan::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));
+fn splits_connection_limit_between_instances() {
+    let plan = || NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));
     // An agent says how many there are. Those that read a file see each other.
     for plan in [plan().with_agent(), plan()] {
-        let node = Node::with(plan);
-        let second = Second::beside(&node);
-        node.guest(A).serve(|mut link, _| drop(link.rest()));
-        call_in_vain(&node);
-        until("each has its half", || (node.open("service-a"), second.open("service-a")) == (4, 4));
+        let node = Node::start_with(plan);
+        let second = SecondSupervisor::start_serving(&node);
+        node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
+        spawn_stalled_clients(&node);
+        wait_until("each has its half", || (node.open_connections("service-a"), second.open_connections("service-a")) == (4, 4));
         second.kill();
-        call_in_vain(&node);
-        until("the first has all", || node.open("service-a") == 8);
+        spawn_stalled_clients(&node);
+        wait_until("the first has all", || node.open_connections("service-a") == 8);
     }
 }

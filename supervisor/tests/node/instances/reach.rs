@@ -7,156 +7,156 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use nova_testkit::pair::Second;
-use nova_testkit::unshared::inside_with_loopback;
+use nova_testkit::pair::SecondSupervisor;
+use nova_testkit::unshared::enter_netns_with_loopback;
 use nova_testkit::vault::Vault;
 use nova_testkit::{
-    A, HTTPS, Node, PATIENCE, Plan, RAW, RULES, X, dial, hello, socket_of, svids, token, until, until_within,
+    POD_A, HTTPS_PORT, Node, TIMEOUT, NodeOptions, RAW_PORT, RULES, POD_X, dial, encode_hello, guest_socket, svids, boot_token, wait_until, wait_until_within,
 };
 use serde_json::json;
 
-use super::MANY;
-use super::support::{callers, is_answered, status};
+use super::CLIENT_COUNT;
+use super::support::{connect_clients, proxy_request_succeeds, request_status};
 
 /// Waits until each of many new callers gets this answer: that all of them come to the same one of two has odds of one to 2^39.
-fn until_all_get(node: &Node, wanted: u16) {
+fn wait_for_status(node: &Node, expected: u16) {
     // Nobody has called with it, so no connection to the app is kept for it.
-    let x = node.svid("x");
-    let gets = |_| node.call(Some(&x), HTTPS).ok().and_then(|mut tls| status(&mut tls)) == Some(wanted);
-    until(&format!("every new caller gets {wanted}"), || (0..MANY).all(gets));
+    let svid = node.svid("x");
+    let has_status = |_| node.connect_mtls(Some(&svid), HTTPS_PORT).ok().and_then(|mut tls| request_status(&mut tls)) == Some(expected);
+    wait_until(&format!("every new caller gets {expected}"), || (0..CLIENT_COUNT).all(has_status));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does() {
-    if !inside_with_loopback(&who_does_not_reach_the_app_leaves_new_callers_to_the_other_instance_while_that_does) {
+fn fails_over_when_app_is_unreachable() {
+    if !enter_netns_with_loopback(&fails_over_when_app_is_unreachable) {
         return;
     }
     fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("Linux 5.14 or later");
-    let often = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
-    let node = Node::with(Plan::default().edit_endpoint("service-a", often));
-    let (second, guest) = (Second::beside(&node), node.guest(A));
-    let raw = format!("{}:{RAW}", node.ip(21));
-    let mut streams: Vec<_> = (0..MANY).map(|_| dial(&node.ip(99), &raw).expect("connected")).collect();
-    assert!(streams.iter_mut().all(is_answered));
+    let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", fast_health));
+    let (second, guest) = (SecondSupervisor::start_serving(&node), node.guest(POD_A));
+    let raw_address = format!("{}:{RAW_PORT}", node.ip(21));
+    let mut streams: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&node.ip(99), &raw_address).expect("connected")).collect();
+    assert!(streams.iter_mut().all(proxy_request_succeeds));
 
-    guest.cut_off(&[node.pid]);
-    let says = |text: &str| node.endpoint("service-a").is_some_and(|row| row.to_string().contains(text));
-    until("the first leaves its callers", || says("new callers come to the other instance"));
-    until_all_get(&node, 200);
-    drop(callers(&node, MANY));
-    assert!(streams.iter_mut().all(is_answered), "what was open goes on");
+    guest.block_pids(&[node.pid]);
+    let status_contains = |text: &str| node.endpoint("service-a").is_some_and(|row| row.to_string().contains(text));
+    wait_until("the first leaves its callers", || status_contains("new callers come to the other instance"));
+    wait_for_status(&node, 200);
+    drop(connect_clients(&node, CLIENT_COUNT));
+    assert!(streams.iter_mut().all(proxy_request_succeeds), "what was open goes on");
 
-    guest.cut_off(&[node.pid, second.pid()]);
-    until("the first has callers again", || !says("new callers come to the other instance"));
-    until_all_get(&node, 503);
+    guest.block_pids(&[node.pid, second.pid()]);
+    wait_until("the first has callers again", || !status_contains("new callers come to the other instance"));
+    wait_for_status(&node, 503);
 
-    guest.cut_off(&[node.pid]);
-    until_all_get(&node, 200);
+    guest.block_pids(&[node.pid]);
+    wait_for_status(&node, 200);
     second.kill();
-    until_all_get(&node, 503);
+    wait_for_status(&node, 503);
 
-    guest.cut_off(&[]);
-    until_all_get(&node, 200);
+    guest.block_pids(&[]);
+    wait_for_status(&node, 200);
 }
 
 /// A presence connection of x to the instance whose port this is.
-fn presence(node: &Node, port: u32) -> Option<UnixStream> {
-    let mut presence = UnixStream::connect(format!("{}_{port}", socket_of(&node.dir, X).display())).ok()?;
+fn open_presence(node: &Node, port: u32) -> Option<UnixStream> {
+    let mut presence = UnixStream::connect(format!("{}_{port}", guest_socket(&node.dir, POD_X).display())).ok()?;
     presence.set_read_timeout(Some(Duration::from_secs(1))).expect("set");
-    presence.write_all(&hello(5, false, token(X), "")).expect("sent");
+    presence.write_all(&encode_hello(5, false, boot_token(POD_X), "")).expect("sent");
     Some(presence)
 }
 
-fn has_ended(presence: &mut UnixStream) -> bool {
+fn is_closed(presence: &mut UnixStream) -> bool {
     matches!(presence.read(&mut [0]), Ok(0))
 }
 
 /// Whether an instance ends a presence connection at once. A relay prefers those that hold one for a fifth of a second.
-fn refuses_guest(node: &Node, port: u32) -> bool {
-    presence(node, port).is_some_and(|mut presence| has_ended(&mut presence))
+fn rejects_guest(node: &Node, port: u32) -> bool {
+    open_presence(node, port).is_some_and(|mut presence| is_closed(&mut presence))
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance() {
-    if !inside_with_loopback(&who_can_write_down_no_decision_leaves_callers_and_guests_to_the_other_instance) {
+fn fails_over_when_audit_log_fails() {
+    if !enter_netns_with_loopback(&fails_over_when_audit_log_fails) {
         return;
     }
     fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("Linux 5.14 or later");
-    let in_a_folder = |dir: &Path, _: &_| {
+    let log_to_subdir = |dir: &Path, _: &_| {
         fs::create_dir(dir.join("logs")).expect("a folder");
         symlink("logs/audit.jsonl", dir.join("audit.jsonl")).expect("a link");
     };
-    let node = Node::with(Plan { prepare: in_a_folder, ..Plan::default() });
-    let _second = Second::beside(&node);
-    let mut presence = node.guest(X).dial(5, token(X), "");
+    let node = Node::start_with(NodeOptions { prepare: log_to_subdir, ..NodeOptions::default() });
+    let _second = SecondSupervisor::start_serving(&node);
+    let mut presence = node.guest(POD_X).dial(5, boot_token(POD_X), "");
     let logs = node.dir.path().join("logs");
     fs::remove_dir_all(&logs).expect("removed");
     presence.wait_closed();
     assert!(node.stage("x").is_some_and(|stage| stage != "waiting"), "its guest is not lost");
-    until("only it refuses the guest", || refuses_guest(&node, 15001) && !refuses_guest(&node, 15002));
-    let says = |text: &str| node.endpoint("service-a").is_some_and(|row| row.to_string().contains(text));
-    until("it leaves its callers", || says("new callers come to the other instance"));
-    until_all_get(&node, 200);
-    drop(callers(&node, MANY));
+    wait_until("only it refuses the guest", || rejects_guest(&node, 15001) && !rejects_guest(&node, 15002));
+    let status_contains = |text: &str| node.endpoint("service-a").is_some_and(|row| row.to_string().contains(text));
+    wait_until("it leaves its callers", || status_contains("new callers come to the other instance"));
+    wait_for_status(&node, 200);
+    drop(connect_clients(&node, CLIENT_COUNT));
 
     fs::create_dir(&logs).expect("made");
-    until("it serves again", || says("SERVING") && !refuses_guest(&node, 15001));
+    wait_until("it serves again", || status_contains("SERVING") && !rejects_guest(&node, 15001));
 }
 
 #[test]
-fn a_relay_sends_no_calls_to_an_instance_that_cannot_serve_them_while_the_other_one_can() {
-    let node = Node::with(Plan {
+fn rejects_guest_without_svid_or_policy() {
+    let node = Node::start_with(NodeOptions {
         prepare: |dir, ca| {
-            svids::put_all(dir, ca);
+            svids::write_all(dir, ca);
             if dir.ends_with("b") {
                 fs::remove_file(dir.join("svids/x.t.crt")).expect("it was there");
             }
         },
-        ..svids::plan()
+        ..svids::node_config()
     });
     // The first one goes on with the bundle that it has.
-    node.put_bundle(b"no bundle");
-    let second = Second::start(&node);
-    let is_refused = || refuses_guest(&node, 15002);
-    until("the second has no SVID for x", || {
+    node.write_bundle(b"no bundle");
+    let second = SecondSupervisor::start(&node);
+    let is_rejected = || rejects_guest(&node, 15002);
+    wait_until("the second has no SVID for x", || {
         second.endpoint("x").is_some_and(|row| row["reason"] == "waiting_for_svid")
     });
-    until("it refuses the guest at once", is_refused);
-    svids::put(&second.dir, "x", &svids::of(&node.ca, "x"));
-    until("it has one, and no policy", || second.endpoint("x").is_some_and(|row| row["stage"] != "waiting"));
-    until("it refuses the guest still", is_refused);
+    wait_until("it refuses the guest at once", is_rejected);
+    svids::write_pair(&second.dir, "x", &svids::issue_for(&node.ca, "x"));
+    wait_until("it has one, and no policy", || second.endpoint("x").is_some_and(|row| row["stage"] != "waiting"));
+    wait_until("it refuses the guest still", is_rejected);
     node.publish(RULES);
-    until("it takes the guest", || !is_refused());
+    wait_until("it takes the guest", || !is_rejected());
 }
 
 #[test]
-fn a_guest_is_left_to_the_other_instance_when_its_svid_has_ended_at_one() {
-    let node = Node::with(svids::plan());
-    let second = Second::beside(&node);
-    let mut held = presence(&node, 15002).expect("it listens");
-    let x = "spiffe://prod.test/t/t/w/x".parse().expect("a SPIFFE ID");
-    svids::put(&second.dir, "x", &node.ca.issue(&x, "x.t.nova", Duration::from_secs(15)).expect("issued"));
-    until_within(2 * PATIENCE, "it is told to go", || has_ended(&mut held));
-    until("only it refuses the guest", || refuses_guest(&node, 15002) && !refuses_guest(&node, 15001));
+fn fails_over_when_svid_expires() {
+    let node = Node::start_with(svids::node_config());
+    let second = SecondSupervisor::start_serving(&node);
+    let mut presence = open_presence(&node, 15002).expect("it listens");
+    let spiffe_id = "spiffe://prod.test/t/t/w/x".parse().expect("a SPIFFE ID");
+    svids::write_pair(&second.dir, "x", &node.ca.issue(&spiffe_id, "x.t.nova", Duration::from_secs(15)).expect("issued"));
+    wait_until_within(2 * TIMEOUT, "it is told to go", || is_closed(&mut presence));
+    wait_until("only it refuses the guest", || rejects_guest(&node, 15002) && !rejects_guest(&node, 15001));
 }
 
 #[test]
 #[ignore = "interop: needs Vault"]
-fn who_starts_while_the_store_is_away_leaves_the_guest_to_the_instance_that_has_its_credentials() {
+fn defers_to_instance_with_credentials() {
     let mut vault = Vault::start();
-    vault.put("t/x/bearer", json!({"value": "store-value-of-x"}));
-    let plan = Plan { sections: vault.section(""), ..Plan::default() };
-    let node = Node::with(plan.edit_endpoint("x", json!({"credentials": ["bearer"]})));
-    let lacks_it =
+    vault.put_secret("t/x/bearer", json!({"value": "store-value-of-x"}));
+    let plan = NodeOptions { sections: vault.config_section(""), ..NodeOptions::default() };
+    let node = Node::start_with(plan.edit_endpoint("x", json!({"credentials": ["bearer"]})));
+    let lacks_credential =
         |row: Option<serde_json::Value>| row.expect("there")["lacks"].to_string().contains("credential:bearer");
-    until("the first has the value", || !lacks_it(node.endpoint("x")));
+    wait_until("the first has the value", || !lacks_credential(node.endpoint("x")));
     vault.stop();
-    let second = Second::beside(&node);
-    assert!(lacks_it(second.endpoint("x")));
-    let mut held = presence(&node, 15002).expect("it listens");
-    until("the second tells the guest to go", || has_ended(&mut held));
+    let second = SecondSupervisor::start_serving(&node);
+    assert!(lacks_credential(second.endpoint("x")));
+    let mut presence = open_presence(&node, 15002).expect("it listens");
+    wait_until("the second tells the guest to go", || is_closed(&mut presence));
     node.kill();
-    until("alone, it serves what needs no credential", || !refuses_guest(&node, 15002));
+    wait_until("alone, it serves what needs no credential", || !rejects_guest(&node, 15002));
 }

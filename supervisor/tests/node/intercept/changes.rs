@@ -4,85 +4,85 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_engine::data::{EgressTarget, NodeData, UpstreamTls};
-use nova_testkit::h2::H2;
-use nova_testkit::{self, Node, Plan, Upstream, X, is, rows};
+use nova_testkit::h2::H2Conn;
+use nova_testkit::{self, Node, NodeOptions, Upstream, POD_X, has_fields, rows};
 use rustls::ClientConfig;
 use serde_json::json;
 
-use crate::intercept_support::{Inside, LOOK, PORT, RULES, ask, handshake, host, plan, roots, trust, tunnel};
+use crate::intercept_support::{TunnelTls, INTERCEPTED_HOST, PORT, RULES, send_request, handshake, start_upstream, plan, client_config, fetch_trust_bundle, open_tunnel};
 
-const NAME: &str = "api.ex.test";
+const API_HOST: &str = "api.ex.test";
 /// An app's own secret, which nobody on the way may read.
 const SECRET: &str = "Authorization: Bearer of-the-app";
 
-fn open(node: &Node, name: &str, alpn: &str) -> Inside {
-    let mut config = ClientConfig::clone(&roots(&trust(node, X).expect("an answer")));
+fn connect_intercepted(node: &Node, name: &str, alpn: &str) -> TunnelTls {
+    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(node, POD_X).expect("an answer")));
     config.alpn_protocols = vec![alpn.into()];
-    handshake(tunnel(node, name, PORT), &Arc::new(config), name).expect("a handshake")
+    handshake(open_tunnel(node, name, PORT), &Arc::new(config), name).expect("a handshake")
 }
 
 /// Whoever listens in the plain where the host was: what it reads of each connection.
 fn eavesdropper(node: &Node) -> (Upstream, nova_testkit::Shared<Vec<u8>>) {
-    let heard: nova_testkit::Shared<Vec<u8>> = Arc::default();
-    let hears = Arc::clone(&heard);
+    let captured: nova_testkit::Shared<Vec<u8>> = Arc::default();
+    let sink = Arc::clone(&captured);
     let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), move |mut stream| {
-        let mut piece = [0; 4096];
-        while let Ok(read @ 1..) = stream.read(&mut piece) {
-            hears.lock().expect("no panic").extend_from_slice(&piece[..read]);
+        let mut buf = [0; 4096];
+        while let Ok(read @ 1..) = stream.read(&mut buf) {
+            sink.lock().expect("no panic").extend_from_slice(&buf[..read]);
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    (upstream, heard)
+    (upstream, captured)
 }
 
 #[test]
-fn an_open_intercepted_connection_ends_when_its_pair_is_intercepted_no_more() {
-    for now in [
+fn revokes_when_interception_is_removed() {
+    for edit in [
         json!({"tls": "none", "to": {"ca": null}}),
         json!({"tls": "passthrough", "to": {"ca": null}, "http": null}),
         json!({"tls": "originate"}),
     ] {
-        let node = Node::with(plan());
-        let (upstream, heard) = eavesdropper(&node);
-        let mut old = open(&node, LOOK, "http/1.1");
-        let mut waiting = open(&node, LOOK, "h2");
+        let node = Node::start_with(plan());
+        let (upstream, captured) = eavesdropper(&node);
+        let mut h1 = connect_intercepted(&node, INTERCEPTED_HOST, "http/1.1");
+        let mut h2 = connect_intercepted(&node, INTERCEPTED_HOST, "h2");
         // The supervisor has read its first byte, and its preface.
-        write!(old, "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\n").expect("sent");
-        waiting.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
+        write!(h1, "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\n").expect("sent");
+        h2.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("sent");
         let mut settings = [0; 9];
-        waiting.read_exact(&mut settings).expect("HTTP/2");
-        node.publish(&rows::edit_rule(RULES, "look", now.clone()));
+        h2.read_exact(&mut settings).expect("HTTP/2");
+        node.publish(&rows::edit_rule(RULES, "look", edit.clone()));
         // Whether it still can: the app goes on with its request.
-        let _ = write!(old, "{SECRET}\r\n\r\n");
-        for connection in [&mut old, &mut waiting] {
-            let mut rest = Vec::new();
-            let _ = connection.read_to_end(&mut rest);
-            assert!(!String::from_utf8_lossy(&rest).contains("200 OK"), "{now}");
+        let _ = write!(h1, "{SECRET}\r\n\r\n");
+        for connection in [&mut h1, &mut h2] {
+            let mut received = Vec::new();
+            let _ = connection.read_to_end(&mut received);
+            assert!(!String::from_utf8_lossy(&received).contains("200 OK"), "{edit}");
         }
-        node.audited(2, |line| is(line, &[("direction", "egress"), ("close", "policy_revoked")]));
-        let heard = heard.lock().expect("no panic").clone();
+        node.wait_for_records(2, |record| has_fields(record, &[("direction", "egress"), ("close", "policy_revoked")]));
+        let captured = captured.lock().expect("no panic").clone();
         assert!(
-            !String::from_utf8_lossy(&heard).contains("of-the-app"),
-            "{now}: {:?}",
-            String::from_utf8_lossy(&heard)
+            !String::from_utf8_lossy(&captured).contains("of-the-app"),
+            "{edit}: {:?}",
+            String::from_utf8_lossy(&captured)
         );
-        assert_eq!(upstream.accepted(), 0, "{now}: nobody is dialled for it");
+        assert_eq!(upstream.accepted(), 0, "{edit}: nobody is dialled for it");
     }
 }
 
 #[test]
-fn a_connection_that_is_still_intercepted_stays_open_under_a_new_policy() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let mut inside = open(&node, LOOK, "http/1.1");
-    assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
+fn keeps_connection_while_still_intercepted() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let mut tls = connect_intercepted(&node, INTERCEPTED_HOST, "http/1.1");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     node.publish(&rows::edit_rule(RULES, "look", json!({"id": "renamed"})));
-    assert_eq!(ask(&mut inside, "GET", "/v1/b", "look.test:9443").status, 200);
-    assert_eq!(upstream.seen().len(), 2);
+    assert_eq!(send_request(&mut tls, "GET", "/v1/b", "look.test:9443").status, 200);
+    assert_eq!(upstream.received().len(), 2);
 }
 
 /// What a bundle says in which one rule of a name intercepts and another one speaks no TLS. Compilers of before made such bundles.
-fn contradict(data: &mut NodeData) {
+fn disable_tls_in_one_rule(data: &mut NodeData) {
     let rules = data.targets.get_mut("x").expect("rules of x");
     for target in rules.get_mut("one").expect("the rule") {
         let EgressTarget::External { tls, intercept, ca, .. } = target else { continue };
@@ -91,33 +91,33 @@ fn contradict(data: &mut NodeData) {
 }
 
 #[test]
-fn what_came_in_tls_is_refused_where_the_rule_that_grants_it_speaks_none() {
+fn denies_tls_downgrade() {
     let rule = |id: &str, host: &str, paths: &str| {
         format!(
             "  - {{id: {id}, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: {PORT}, ca: web-ca, addresses: [NET.80/32]}}, http: {{methods: [GET, POST], paths: ['{paths}']}}, tls: intercept}}\n"
         )
     };
-    let rules = format!("{RULES}{}{}", rule("wide", "'*.ex.test'", "/v1/**"), rule("one", NAME, "/v2/**"));
-    let hosts = vec![(NAME.to_owned(), "NET.80".to_owned())];
-    let node = Node::with(Plan { rules: rules.clone(), hosts, ..plan() });
-    node.publish_changed(&rules, contradict);
-    let (upstream, heard) = eavesdropper(&node);
+    let rules = format!("{RULES}{}{}", rule("wide", "'*.ex.test'", "/v1/**"), rule("one", API_HOST, "/v2/**"));
+    let hosts = vec![(API_HOST.to_owned(), "NET.80".to_owned())];
+    let node = Node::start_with(NodeOptions { rules: rules.clone(), hosts, ..plan() });
+    node.publish_modified(&rules, disable_tls_in_one_rule);
+    let (upstream, captured) = eavesdropper(&node);
 
-    let mut inside = open(&node, NAME, "http/1.1");
+    let mut tls = connect_intercepted(&node, API_HOST, "http/1.1");
     for method in ["GET", "POST"] {
-        write!(inside, "{method} /v2/a HTTP/1.1\r\nHost: {NAME}:{PORT}\r\n{SECRET}\r\n\r\n").expect("sent");
-        assert_eq!(nova_testkit::read_answer(&mut inside).expect("an answer").status, 403, "{method}");
+        write!(tls, "{method} /v2/a HTTP/1.1\r\nHost: {API_HOST}:{PORT}\r\n{SECRET}\r\n\r\n").expect("sent");
+        assert_eq!(nova_testkit::read_response(&mut tls).expect("an answer").status, 403, "{method}");
     }
-    let mut streams = H2::client(open(&node, NAME, "h2"));
-    let authority = format!("{NAME}:{PORT}");
+    let mut h2 = H2Conn::client(connect_intercepted(&node, API_HOST, "h2"));
+    let authority = format!("{API_HOST}:{PORT}");
     let fields = [(":method", "GET"), (":scheme", "https"), (":authority", authority.as_str()), (":path", "/v2/b")];
-    streams.headers(1, &fields, true);
-    assert_eq!(streams.reply(1).status(), 403);
-    node.audited(3, |line| is(line, &[("verdict", "deny"), ("reason", "tls_downgrade"), ("rule", "one")]));
-    assert_eq!(upstream.accepted(), 0, "{:?}", heard.lock().expect("no panic"));
+    h2.headers(1, &fields, true);
+    assert_eq!(h2.read_response(1).status(), 403);
+    node.wait_for_records(3, |record| has_fields(record, &[("verdict", "deny"), ("reason", "tls_downgrade"), ("rule", "one")]));
+    assert_eq!(upstream.accepted(), 0, "{:?}", captured.lock().expect("no panic"));
 
     // What came without TLS goes as its rule says.
-    let mut plain = tunnel(&node, NAME, PORT);
-    plain.send(format!("GET /v2/c HTTP/1.1\r\nHost: {NAME}:{PORT}\r\n\r\n"));
-    assert_eq!(nova_testkit::read_answer(&mut plain).expect("an answer").status, 200);
+    let mut plain = open_tunnel(&node, API_HOST, PORT);
+    plain.send(format!("GET /v2/c HTTP/1.1\r\nHost: {API_HOST}:{PORT}\r\n\r\n"));
+    assert_eq!(nova_testkit::read_response(&mut plain).expect("an answer").status, 200);
 }

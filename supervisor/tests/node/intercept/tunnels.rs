@@ -4,17 +4,17 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
-use nova_testkit::{self, A, B, HTTPS, Node, Plan, Upstream, X, is, issue, read_answer, rows, token, until};
+use nova_testkit::{self, POD_A, POD_B, HTTPS_PORT, Node, NodeOptions, Upstream, POD_X, has_fields, issue_cert, read_response, rows, boot_token, wait_until};
 use rustls::{ClientConfig, HandshakeKind, StreamOwned};
 use serde_json::json;
 
 use crate::intercept_support::{
-    LATER, LOOK, OPAQUE, PORT, RULES, ask, client, handshake, hello, host, plan, roots, roots_of, trust, tunnel,
-    two_tiers,
+    ADDED_RULE, INTERCEPTED_HOST, OPAQUE_HOST, PORT, RULES, send_request, tls_client, handshake, client_hello, start_upstream, plan, client_config, client_config_with_versions, fetch_trust_bundle, open_tunnel,
+    write_intermediate_ca,
 };
 
 /// The begin of a ClientHello that would be 20,000 bytes long.
-fn long_hello() -> Vec<u8> {
+fn oversized_hello() -> Vec<u8> {
     let message = [&[1, 0, 0x4e, 0x20, 3, 3][..], &[7; 17_000]].concat();
     let records = message.chunks(16_000).map(|part| {
         let length = u16::try_from(part.len()).expect("short").to_be_bytes();
@@ -25,7 +25,7 @@ fn long_hello() -> Vec<u8> {
 
 /// A hello as one with ECH is seen by those who cannot read it: the name outside is the provider's.
 fn ech_hello() -> Vec<u8> {
-    let mut message = hello(&roots(""), "ech-provider.test");
+    let mut message = client_hello(&client_config(""), "ech-provider.test");
     let ech = [0xfe, 0x0d, 0, 11, 0, 0, 1, 0, 1, 9, 0, 0, 0, 1, 7];
     message.extend(ech);
     // Three lengths contain the extension: of the extensions, of the message, of the record.
@@ -35,90 +35,90 @@ fn ech_hello() -> Vec<u8> {
     let suites_length = usize::from(u16::from_be_bytes([message[suites], message[suites + 1]]));
     let compressions = suites + 2 + suites_length;
     let extensions = compressions + 1 + usize::from(message[compressions]);
-    for at in [3, 7, extensions] {
-        let length = u16::from_be_bytes([message[at], message[at + 1]]) + 15;
-        message[at..at + 2].copy_from_slice(&length.to_be_bytes());
+    for offset in [3, 7, extensions] {
+        let length = u16::from_be_bytes([message[offset], message[offset + 1]]) + 15;
+        message[offset..offset + 2].copy_from_slice(&length.to_be_bytes());
     }
     message
 }
 
-fn no_name(config: &Arc<ClientConfig>) -> Arc<ClientConfig> {
+fn without_sni(config: &Arc<ClientConfig>) -> Arc<ClientConfig> {
     let mut config = ClientConfig::clone(config);
     config.enable_sni = false;
     Arc::new(config)
 }
 
 #[test]
-fn t22_a_hello_that_does_not_name_the_tunnels_host_gets_no_answer_and_reaches_nobody() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let config = roots(&trust(&node, X).expect("an answer"));
+fn rejects_sni_mismatch_when_intercepting() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
     let hellos = [
-        ("another_name", hello(&config, "evil.test")),
+        ("another_name", client_hello(&config, "evil.test")),
         ("another_name", ech_hello()),
-        ("hello_too_long", long_hello()),
+        ("hello_too_long", oversized_hello()),
     ];
-    for (count, (detail, bytes)) in hellos.iter().enumerate() {
-        let mut link = tunnel(&node, LOOK, PORT);
+    for (index, (detail, bytes)) in hellos.iter().enumerate() {
+        let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
         assert!(link.is_closed(), "{detail}: not a byte comes back");
-        let lines = node.audited(count + 1, |line| is(line, &[("verdict", "deny"), ("reason", "sni_mismatch")]));
-        let name = ["evil.test", "ech-provider.test", ""][count];
-        assert_eq!(lines[count]["sni"].as_str().unwrap_or_default(), name);
-        assert!(is(&lines[count], &[("detail", detail), ("dest_host", LOOK)]), "{detail} in {:#?}", lines[count]);
+        let records = node.wait_for_records(index + 1, |record| has_fields(record, &[("verdict", "deny"), ("reason", "sni_mismatch")]));
+        let name = ["evil.test", "ech-provider.test", ""][index];
+        assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
+        assert!(has_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]), "{detail} in {:#?}", records[index]);
     }
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
 fn accepts_hello_without_sni() {
-    let node = Node::with(plan());
-    let config = no_name(&roots(&trust(&node, X).expect("an answer")));
-    let mut client = rustls::ClientConnection::new(config, LOOK.try_into().expect("a name")).expect("a client");
-    client.complete_io(&mut tunnel(&node, LOOK, PORT)).expect("a certificate for the tunnel's host");
+    let node = Node::start_with(plan());
+    let config = without_sni(&client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer")));
+    let mut client = rustls::ClientConnection::new(config, INTERCEPTED_HOST.try_into().expect("a name")).expect("a client");
+    client.complete_io(&mut open_tunnel(&node, INTERCEPTED_HOST, PORT)).expect("a certificate for the tunnel's host");
 }
 
 #[test]
-fn what_begins_as_tls_and_is_no_hello_is_refused_and_reaches_nobody() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let mut link = tunnel(&node, LOOK, PORT);
+fn rejects_malformed_client_hello() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send([0x16, 3, 1, 0, 4, 9, 9, 9, 9]);
     assert!(link.is_closed(), "not a byte comes back");
-    node.audited_once(|line| is(line, &[("reason", "handshake_failed"), ("dest_host", LOOK)]));
+    node.wait_for_record(|record| has_fields(record, &[("reason", "handshake_failed"), ("dest_host", INTERCEPTED_HOST)]));
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
-fn f_ec11_a_tunnel_for_one_host_carries_no_hello_for_another() {
-    let node = Node::with(plan());
+fn rejects_sni_mismatch_in_passthrough() {
+    let node = Node::start_with(plan());
     let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), |mut stream| {
         let mut byte = [0];
         assert!(!matches!(stream.read(&mut byte), Ok(1..)), "no byte of the hello goes on");
     });
-    let config = roots("");
-    for (count, bytes) in
-        [hello(&config, "evil.test"), hello(&no_name(&config), OPAQUE), ech_hello(), long_hello()].iter().enumerate()
+    let config = client_config("");
+    for (index, bytes) in
+        [client_hello(&config, "evil.test"), client_hello(&without_sni(&config), OPAQUE_HOST), ech_hello(), oversized_hello()].iter().enumerate()
     {
-        let mut link = tunnel(&node, OPAQUE, PORT);
+        let mut link = open_tunnel(&node, OPAQUE_HOST, PORT);
         link.send(bytes);
-        assert_eq!(link.rest().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 112], "unrecognized name");
-        let refused = |line: &serde_json::Value| is(line, &[("kind", "close"), ("reason", "sni_mismatch")]);
-        let lines = node.audited(count + 1, refused);
-        let name = ["evil.test", "", "ech-provider.test", ""][count];
-        assert_eq!(lines[count]["sni"].as_str().unwrap_or_default(), name);
-        assert_eq!(lines[count]["dest_host"], OPAQUE);
+        assert_eq!(link.read_remaining().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 112], "unrecognized name");
+        let is_sni_mismatch = |record: &serde_json::Value| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]);
+        let records = node.wait_for_records(index + 1, is_sni_mismatch);
+        let name = ["evil.test", "", "ech-provider.test", ""][index];
+        assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
+        assert_eq!(records[index]["dest_host"], OPAQUE_HOST);
     }
-    until("the tunnels reached the host before their first byte", || upstream.accepted() == 4);
+    wait_until("the tunnels reached the host before their first byte", || upstream.accepted() == 4);
 }
 
 #[test]
-fn t22_a_hello_in_single_bytes_is_read_to_its_end() {
-    let node = Node::with(plan());
-    let _upstream = host(&node, LOOK);
-    let config = roots(&trust(&node, X).expect("an answer"));
-    let mut link = tunnel(&node, LOOK, PORT);
-    let mut client = client(&config, LOOK);
+fn reassembles_fragmented_client_hello() {
+    let node = Node::start_with(plan());
+    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
+    let mut client = tls_client(&config, INTERCEPTED_HOST);
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes).expect("writes to memory");
     for byte in bytes {
@@ -127,267 +127,267 @@ fn t22_a_hello_in_single_bytes_is_read_to_its_end() {
     while client.is_handshaking() {
         client.complete_io(&mut link).expect("a handshake");
     }
-    let mut inside = StreamOwned::new(client, link);
-    assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
+    let mut tls = StreamOwned::new(client, link);
+    assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
 }
 
 #[test]
-fn t22_tls_inside_of_tls_and_a_tunnel_inside_of_a_tunnel_reach_nobody() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let config = roots(&trust(&node, X).expect("an answer"));
-    for bytes in [hello(&config, LOOK), b"\x00\xff random bytes\r\n\r\n".to_vec(), b"SSH-2.0-x\r\n\r\n".to_vec()] {
-        let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-        inside.write_all(&bytes).expect("sent");
-        let mut rest = Vec::new();
-        let _ = inside.read_to_end(&mut rest);
-        assert!(rest.is_empty() || rest.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&rest));
+fn rejects_nested_tls_and_connect() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    for bytes in [client_hello(&config, INTERCEPTED_HOST), b"\x00\xff random bytes\r\n\r\n".to_vec(), b"SSH-2.0-x\r\n\r\n".to_vec()] {
+        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+        tls.write_all(&bytes).expect("sent");
+        let mut received = Vec::new();
+        let _ = tls.read_to_end(&mut received);
+        assert!(received.is_empty() || received.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&received));
     }
-    node.audited(3, |line| is(line, &[("verdict", "deny"), ("reason", "malformed")]));
-    let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-    write!(inside, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").expect("sent");
-    let refused = nova_testkit::read_answer_to(&mut inside, false).expect("an answer");
-    assert_eq!(refused.status, 400, "{refused:?}");
+    node.wait_for_records(3, |record| has_fields(record, &[("verdict", "deny"), ("reason", "malformed")]));
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    write!(tls, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").expect("sent");
+    let response = nova_testkit::read_response_with(&mut tls, false).expect("an answer");
+    assert_eq!(response.status, 400, "{response:?}");
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
-fn an_app_that_pins_or_does_not_trust_is_named_with_what_to_do() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let pem = trust(&node, X).expect("an answer");
-    let stranger = DevCa::generate().expect("a CA").certificate_pem();
+fn audits_client_rejecting_ca() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    let untrusted_ca = DevCa::generate().expect("a CA").certificate_pem();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        assert!(handshake(tunnel(&node, LOOK, PORT), &roots_of(&stranger, &[version]), LOOK).is_err());
+        assert!(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config_with_versions(&untrusted_ca, &[version]), INTERCEPTED_HOST).is_err());
     }
     // As libraries do that compare the certificate themselves.
-    drop(handshake(tunnel(&node, LOOK, PORT), &roots(&pem), LOOK).expect("a handshake"));
+    drop(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).expect("a handshake"));
     // Or that go away without an alert as soon as they have seen it.
-    let mut link = tunnel(&node, LOOK, PORT);
-    link.send(hello(&roots(&pem), LOOK));
+    let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
+    link.send(client_hello(&client_config(&pem), INTERCEPTED_HOST));
     let mut byte = [0];
     link.read_exact(&mut byte).expect("our side of the handshake");
     drop(link);
-    let lines = node.audited(4, |line| line["reason"] == "client_rejected_ca");
-    let details: Vec<_> = lines.iter().map(|line| line["detail"].as_str().expect("a text")).collect();
-    for sign in ["unknown_ca: ", "closed "] {
-        assert_eq!(details.iter().filter(|detail| detail.starts_with(sign)).count(), 2, "{details:#?}");
+    let records = node.wait_for_records(4, |record| record["reason"] == "client_rejected_ca");
+    let details: Vec<_> = records.iter().map(|record| record["detail"].as_str().expect("a text")).collect();
+    for prefix in ["unknown_ca: ", "closed "] {
+        assert_eq!(details.iter().filter(|detail| detail.starts_with(prefix)).count(), 2, "{details:#?}");
     }
-    for line in &lines {
-        assert!(line["detail"].as_str().is_some_and(|detail| detail.contains("use tls: passthrough")), "{line}");
-        assert!(is(line, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", LOOK)]), "{line}");
-        assert_eq!(line["intercepted"], true);
+    for record in &records {
+        assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("use tls: passthrough")), "{record}");
+        assert!(has_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]), "{record}");
+        assert_eq!(record["intercepted"], true);
     }
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
-fn nobody_else_gets_the_ca_of_a_pod() {
-    let node = Node::with(plan());
-    let mine = trust(&node, X).expect("an answer");
-    assert!(!mine.contains("PRIVATE"), "public material only");
-    assert_eq!(trust(&node, X).as_deref(), Some(mine.as_str()), "it is made once");
-    assert_eq!(trust(&node, B).as_deref(), Some(""), "no rule of b intercepts");
-    let mut link = node.guest(X).dial(6, token(B), "");
+fn scopes_ca_to_its_pod() {
+    let node = Node::start_with(plan());
+    let pod_ca = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    assert!(!pod_ca.contains("PRIVATE"), "public material only");
+    assert_eq!(fetch_trust_bundle(&node, POD_X).as_deref(), Some(pod_ca.as_str()), "it is made once");
+    assert_eq!(fetch_trust_bundle(&node, POD_B).as_deref(), Some(""), "no rule of b intercepts");
+    let mut link = node.guest(POD_X).dial(6, boot_token(POD_B), "");
     assert!(link.is_closed());
-    node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "wrong_token")]));
+    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "wrong_token")]));
     // And the CA of x is worth nothing for names of other rules.
-    let mut link = tunnel(&node, "api.test", PORT);
-    link.send(hello(&roots(&mine), "api.test"));
-    assert_eq!(link.rest().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
-    node.audited_once(|line| is(line, &[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]));
+    let mut link = open_tunnel(&node, "api.test", PORT);
+    link.send(client_hello(&client_config(&pod_ca), "api.test"));
+    assert_eq!(link.read_remaining().expect("an end in good order"), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
+    node.wait_for_record(|record| has_fields(record, &[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]));
 }
 
 #[test]
-fn a_name_that_came_after_the_guest_started_needs_a_restart() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let config = roots(&trust(&node, X).expect("an answer"));
-    node.publish(&format!("{RULES}{LATER}"));
-    assert!(handshake(tunnel(&node, "later.test", PORT), &config, "later.test").is_err());
-    let line = node.audited_once(|line| line["reason"] == "intercept_needs_restart");
-    assert!(is(&line, &[("verdict", "deny"), ("dest_host", "later.test")]), "{line}");
+fn new_host_requires_guest_restart() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    node.publish(&format!("{RULES}{ADDED_RULE}"));
+    assert!(handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").is_err());
+    let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
+    assert!(has_fields(&record, &[("verdict", "deny"), ("dest_host", "later.test")]), "{record}");
     // The names that it covers go on.
-    let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-    assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     assert_eq!(upstream.accepted(), 1);
 }
 
 #[test]
-fn a_guest_that_never_asked_has_nothing_that_it_could_trust() {
-    let node = Node::with(plan());
-    assert!(handshake(tunnel(&node, LOOK, PORT), &roots(""), LOOK).is_err());
-    node.audited_once(|line| is(line, &[("verdict", "deny"), ("reason", "intercept_needs_restart")]));
+fn requires_restart_if_ca_never_requested() {
+    let node = Node::start_with(plan());
+    assert!(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(""), INTERCEPTED_HOST).is_err());
+    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "intercept_needs_restart")]));
 }
 
 #[test]
-fn every_request_inside_is_decided_and_recorded_as_intercepted() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let pem = trust(&node, X).expect("an answer");
+fn authorizes_and_audits_each_request() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        let config = roots_of(&pem, &[version]);
-        let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-        assert_eq!(inside.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
-        assert_eq!(ask(&mut inside, "GET", "/v1/a?secret=1", "look.test:9443").text(), "GET /v1/a?secret=1 HTTP/1.1");
-        assert_eq!(ask(&mut inside, "GET", "/admin", "look.test:9443").status, 403);
-        assert_eq!(ask(&mut inside, "DELETE", "/v1/a", "look.test:9443").status, 403);
-        assert_eq!(ask(&mut inside, "GET", "/v1/a", "api.test:9443").status, 400, "another host");
-        assert_eq!(ask(&mut inside, "GET", "https://api.test:9443/v1/a", "look.test:9443").status, 400);
-        assert_eq!(ask(&mut inside, "GET", "/v1/b", "look.test:9443").status, 200);
+        let config = client_config_with_versions(&pem, &[version]);
+        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+        assert_eq!(tls.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
+        assert_eq!(send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443").text(), "GET /v1/a?secret=1 HTTP/1.1");
+        assert_eq!(send_request(&mut tls, "GET", "/admin", "look.test:9443").status, 403);
+        assert_eq!(send_request(&mut tls, "DELETE", "/v1/a", "look.test:9443").status, 403);
+        assert_eq!(send_request(&mut tls, "GET", "/v1/a", "api.test:9443").status, 400, "another host");
+        assert_eq!(send_request(&mut tls, "GET", "https://api.test:9443/v1/a", "look.test:9443").status, 400);
+        assert_eq!(send_request(&mut tls, "GET", "/v1/b", "look.test:9443").status, 200);
     }
-    let seen = upstream.seen();
-    let firsts: Vec<_> = seen.iter().map(|request| request.lines().next().unwrap_or_default()).collect();
-    let each = ["GET /v1/a?secret=1 HTTP/1.1", "GET /v1/b HTTP/1.1"];
-    assert_eq!(firsts, [each, each].concat());
-    let inside = node.audited(12, |line| line["intercepted"] == true && line["method"] != "CONNECT");
-    assert_eq!(inside.iter().filter(|line| is(line, &[("verdict", "allow"), ("rule", "look")])).count(), 4);
-    assert!(inside.iter().all(|line| !line.to_string().contains("secret=1")));
-    node.audited(2, |line| line["intercepted"] == true && line["method"] == "CONNECT");
+    let requests = upstream.received();
+    let request_lines: Vec<_> = requests.iter().map(|request| request.lines().next().unwrap_or_default()).collect();
+    let expected = ["GET /v1/a?secret=1 HTTP/1.1", "GET /v1/b HTTP/1.1"];
+    assert_eq!(request_lines, [expected, expected].concat());
+    let records = node.wait_for_records(12, |record| record["intercepted"] == true && record["method"] != "CONNECT");
+    assert_eq!(records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")])).count(), 4);
+    assert!(records.iter().all(|record| !record.to_string().contains("secret=1")));
+    node.wait_for_records(2, |record| record["intercepted"] == true && record["method"] == "CONNECT");
 }
 
 #[test]
-fn an_intercepted_request_gets_its_credential() {
+fn injects_credential() {
     let key = json!({"name": "key", "form": "bearer", "hosts": ["look.test"], "owner": "o"});
     let granted = json!({"credentials": [key], "rules": {"look": {"credential": "key"}}});
-    let node = Node::with(Plan {
+    let node = Node::start_with(NodeOptions {
         rules: rows::edit(RULES, granted),
         sections: "[credentials]\ndir = \"secrets\"\n".to_owned(),
         prepare: |dir, _| {
             std::fs::create_dir(dir.join("secrets")).expect("made");
             std::fs::write(dir.join("secrets/key"), "s3cr3t").expect("written");
-            let owner = std::os::unix::fs::PermissionsExt::from_mode(0o400);
-            std::fs::set_permissions(dir.join("secrets/key"), owner).expect("allowed");
+            let mode = std::os::unix::fs::PermissionsExt::from_mode(0o400);
+            std::fs::set_permissions(dir.join("secrets/key"), mode).expect("allowed");
         },
         ..plan().edit_endpoint("x", json!({"credentials": ["key"]}))
     });
-    let upstream = host(&node, LOOK);
-    let config = roots(&trust(&node, X).expect("an answer"));
-    let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
     let request = "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
-    inside.write_all(request.as_bytes()).expect("sent");
-    assert_eq!(read_answer(&mut inside).expect("an answer").status, 200);
-    let seen = upstream.seen().remove(0);
-    assert_eq!(nova_testkit::header(&seen, "authorization").as_deref(), Some("Bearer s3cr3t"), "{seen}");
-    node.audited_once(|line| is(line, &[("credential", "key"), ("verdict", "allow")]) && line["intercepted"] == true);
+    tls.write_all(request.as_bytes()).expect("sent");
+    assert_eq!(read_response(&mut tls).expect("an answer").status, 200);
+    let request = upstream.received().remove(0);
+    assert_eq!(nova_testkit::header(&request, "authorization").as_deref(), Some("Bearer s3cr3t"), "{request}");
+    node.wait_for_record(|record| has_fields(record, &[("credential", "key"), ("verdict", "allow")]) && record["intercepted"] == true);
 }
 
 #[test]
-fn every_way_into_a_tunnel_can_be_intercepted_and_plaintext_passes_as_before() {
-    let node = Node::with(plan());
-    let upstream = Upstream::https(&format!("{}:5432", node.ip(80)), &issue(&node.web, "spiffe://web/dep", "dep.test"));
-    let config = roots(&trust(&node, X).expect("an answer"));
-    let dependency = node.guest(X).dial(2, token(X), "dep.test:5432");
-    let mut socks = node.proxy(X);
+fn intercepts_every_tunnel_type() {
+    let node = Node::start_with(plan());
+    let upstream = Upstream::https(&format!("{}:5432", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/dep", "dep.test"));
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
+    let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432");
+    let mut socks = node.connect_proxy(POD_X);
     socks.send(b"\x05\x01\x00");
     socks.read_exact(&mut [0; 2]).expect("chosen");
     socks.send([b"\x05\x01\x00\x03\x08dep.test", &5432u16.to_be_bytes()[..]].concat());
     socks.read_exact(&mut [0; 10]).expect("a reply");
-    for link in [dependency, socks, tunnel(&node, "dep.test", 5432)] {
-        let mut inside = handshake(link, &config, "dep.test").expect("a handshake");
-        assert_eq!(ask(&mut inside, "GET", "/v1/a", "dep.test:5432").status, 200);
-        assert_eq!(ask(&mut inside, "GET", "/other", "dep.test:5432").status, 403);
+    for link in [dependency, socks, open_tunnel(&node, "dep.test", 5432)] {
+        let mut tls = handshake(link, &config, "dep.test").expect("a handshake");
+        assert_eq!(send_request(&mut tls, "GET", "/v1/a", "dep.test:5432").status, 200);
+        assert_eq!(send_request(&mut tls, "GET", "/other", "dep.test:5432").status, 403);
     }
-    let mut plain = tunnel(&node, "dep.test", 5432);
+    let mut plain = open_tunnel(&node, "dep.test", 5432);
     plain.send("GET /v1/plain HTTP/1.1\r\nHost: dep.test:5432\r\n\r\n");
-    assert_eq!(read_answer(&mut plain).expect("an answer").status, 200);
-    let line = node.audited_once(|line| line["path"] == "/v1/plain");
-    assert!(line["intercepted"].is_null(), "{line}");
-    assert_eq!(upstream.seen().len(), 4);
+    assert_eq!(read_response(&mut plain).expect("an answer").status, 200);
+    let record = node.wait_for_record(|record| record["path"] == "/v1/plain");
+    assert!(record["intercepted"].is_null(), "{record}");
+    assert_eq!(upstream.received().len(), 4);
 }
 
 #[test]
-fn https_to_a_workload_is_intercepted_where_its_rule_says_so() {
-    let node = Node::with(plan());
-    let config = roots(&trust(&node, X).expect("an answer"));
+fn intercepts_https_to_workload() {
+    let node = Node::start_with(plan());
+    let config = client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer"));
     let name = "service-a.t.nova";
-    let mut inside = handshake(tunnel(&node, name, HTTPS), &config, name).expect("a handshake");
-    assert_eq!(ask(&mut inside, "GET", "/v1/orders/1", "service-a.t.nova:8443").status, 200);
-    assert_eq!(ask(&mut inside, "GET", "/v2", "service-a.t.nova:8443").status, 403);
-    let seen = node.guest(A).app.seen();
-    assert_eq!(seen.len(), 1);
-    let caller = nova_testkit::header(&seen[0], "x-forwarded-client-cert").expect("the callee knows its caller");
-    assert!(caller.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{caller}");
+    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &config, name).expect("a handshake");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/orders/1", "service-a.t.nova:8443").status, 200);
+    assert_eq!(send_request(&mut tls, "GET", "/v2", "service-a.t.nova:8443").status, 403);
+    let requests = node.guest(POD_A).app.requests();
+    assert_eq!(requests.len(), 1);
+    let xfcc = nova_testkit::header(&requests[0], "x-forwarded-client-cert").expect("the callee knows its caller");
+    assert!(xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{xfcc}");
     // Java calls a name without a dot without saying it.
     let name = "service-a";
-    let mut inside = handshake(tunnel(&node, name, HTTPS), &no_name(&config), name).expect("a handshake");
-    assert_eq!(ask(&mut inside, "GET", "/v1/orders/2", "service-a:8443").status, 200);
+    let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &without_sni(&config), name).expect("a handshake");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/orders/2", "service-a:8443").status, 200);
 }
 
 #[test]
-fn no_session_is_taken_up_again() {
-    let node = Node::with(plan());
-    let _upstream = host(&node, LOOK);
-    let pem = trust(&node, X).expect("an answer");
+fn disables_session_resumption() {
+    let node = Node::start_with(plan());
+    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        let config = roots_of(&pem, &[version]);
+        let config = client_config_with_versions(&pem, &[version]);
         for _ in 0..2 {
-            let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-            assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
+            let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+            assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
             assert!(matches!(
-                inside.conn.handshake_kind(),
+                tls.conn.handshake_kind(),
                 Some(HandshakeKind::Full | HandshakeKind::FullWithHelloRetryRequest)
             ));
-            assert_eq!(inside.conn.tls13_tickets_received(), 0);
+            assert_eq!(tls.conn.tls13_tickets_received(), 0);
         }
     }
 }
 
 #[test]
-fn the_ca_goes_with_the_endpoint_and_the_framed_link_carries_it_whole() {
-    let node = Node::with(Plan { half_close: false, ..plan() });
-    let _upstream = host(&node, LOOK);
-    let pem = trust(&node, X).expect("an answer");
-    let mut inside = handshake(tunnel(&node, LOOK, PORT), &roots(&pem), LOOK).expect("a handshake");
-    assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
-    drop(inside);
+fn regenerates_ca_for_new_generation() {
+    let node = Node::start_with(NodeOptions { half_close: false, ..plan() });
+    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).expect("a handshake");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
+    drop(tls);
     node.edit_endpoint("x", json!({"generation": 2}));
-    until("the next generation may call out", || {
+    wait_until("the next generation may call out", || {
         node.endpoint("x").is_some_and(|row| row["generation"] == 2 && row["stage"] != "waiting")
     });
-    let next = trust(&node, X).expect("an answer");
-    assert!(!next.is_empty() && next != pem, "a restarted pod gets a CA of its own");
+    let next_pem = fetch_trust_bundle(&node, POD_X).expect("an answer");
+    assert!(!next_pem.is_empty() && next_pem != pem, "a restarted pod gets a CA of its own");
 }
 
 #[test]
-fn below_an_offline_root_new_names_and_a_guest_that_did_not_ask_need_no_restart() {
+fn offline_root_avoids_guest_restart() {
     let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
-    let node = Node::with(Plan { sections, prepare: two_tiers, ..plan() });
-    let _upstream = host(&node, LOOK);
+    let node = Node::start_with(NodeOptions { sections, prepare: write_intermediate_ca, ..plan() });
+    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     let chain = std::fs::read_to_string(node.dir.path().join("above.pem")).expect("written");
     let root = &chain[chain.rfind("-----BEGIN").expect("a certificate")..];
     // As a guest has it that asked the supervisor before this one, or the other instance.
-    let config = roots(root);
-    let mut inside = handshake(tunnel(&node, LOOK, PORT), &config, LOOK).expect("a handshake");
-    assert_eq!(ask(&mut inside, "GET", "/v1/a", "look.test:9443").status, 200);
-    assert_eq!(trust(&node, X).expect("an answer").replace("\r\n", "\n"), root.replace("\r\n", "\n"));
-    node.publish(&format!("{RULES}{LATER}"));
-    let inside = handshake(tunnel(&node, "later.test", PORT), &config, "later.test").expect("a handshake");
-    let presented = inside.conn.peer_certificates().expect("a chain");
+    let config = client_config(root);
+    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).expect("a handshake");
+    assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
+    assert_eq!(fetch_trust_bundle(&node, POD_X).expect("an answer").replace("\r\n", "\n"), root.replace("\r\n", "\n"));
+    node.publish(&format!("{RULES}{ADDED_RULE}"));
+    let tls = handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").expect("a handshake");
+    let presented = tls.conn.peer_certificates().expect("a chain");
     assert_eq!(presented.len(), 3, "leaf, CA of the pod, intermediate; the root is the guest's own");
 }
 
 #[test]
-fn http_2_inside_is_decided_stream_by_stream() {
-    let node = Node::with(plan());
-    let upstream = host(&node, LOOK);
-    let mut config = ClientConfig::clone(&roots(&trust(&node, X).expect("an answer")));
+fn authorizes_each_http2_stream() {
+    let node = Node::start_with(plan());
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(&node, POD_X).expect("an answer")));
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let inside = handshake(tunnel(&node, LOOK, PORT), &Arc::new(config), LOOK).expect("a handshake");
-    assert_eq!(inside.conn.alpn_protocol(), Some(&b"h2"[..]));
-    let mut client = nova_testkit::h2::H2::client(inside);
-    let asked = [
+    let tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &Arc::new(config), INTERCEPTED_HOST).expect("a handshake");
+    assert_eq!(tls.conn.alpn_protocol(), Some(&b"h2"[..]));
+    let mut client = nova_testkit::h2::H2Conn::client(tls);
+    let cases = [
         (1, "GET", "/v1/a", "look.test:9443", 200),
         (3, "GET", "/admin", "look.test:9443", 403),
         (5, "GET", "/v1/b", "api.test:9443", 400),
         (7, "GET", "/v1/c", "look.test:9443", 200),
     ];
-    for (stream, method, path, authority, status) in asked {
+    for (stream, method, path, authority, status) in cases {
         let fields = [(":method", method), (":scheme", "https"), (":authority", authority), (":path", path)];
         client.headers(stream, &fields, true);
-        assert_eq!(client.reply(stream).status(), status, "{path}");
+        assert_eq!(client.read_response(stream).status(), status, "{path}");
     }
-    let seen = upstream.seen();
-    assert!(seen.len() == 2 && seen.iter().all(|request| request.contains("look.test:9443")), "{seen:#?}");
-    node.audited(4, |line| line["intercepted"] == true && line["method"] == "GET");
+    let requests = upstream.received();
+    assert!(requests.len() == 2 && requests.iter().all(|request| request.contains("look.test:9443")), "{requests:#?}");
+    node.wait_for_records(4, |record| record["intercepted"] == true && record["method"] == "GET");
 }

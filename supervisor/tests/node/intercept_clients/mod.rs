@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{Ended, installed, java_program, python_with, run_with, script, sources};
-use nova_testkit::relay::Relay;
-use nova_testkit::{Node, Plan, Upstream, X, is, issue};
+use nova_testkit::programs::{ProcessOutput, installed, java_program, python_with, run_with_env, script, sources};
+use nova_testkit::relay::TestRelay;
+use nova_testkit::{Node, NodeOptions, Upstream, POD_X, has_fields, issue_cert};
 use serde_json::json;
 
 const RULES: &str = "
@@ -19,49 +19,49 @@ rules:
 ";
 const URL: &str = "https://look.test:9443/v1/things?of=mine";
 
-struct Guest {
+struct Fixture {
     node: Node,
     upstream: Upstream,
-    relay: Relay,
+    relay: TestRelay,
 }
 
-impl Guest {
+impl Fixture {
     fn start() -> Self {
         let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
-        let node = Node::with(Plan { rules: RULES.to_owned(), hosts, half_close: false, ..Plan::default() });
+        let node = Node::start_with(NodeOptions { rules: RULES.to_owned(), hosts, half_close: false, ..NodeOptions::default() });
         let upstream =
-            Upstream::https(&format!("{}:9443", node.ip(80)), &issue(&node.web, "spiffe://web/host", "look.test"));
-        let relay = Relay::start(node.dir.path(), X, &json!({"trust_dir": node.dir.path().join("trust")}));
+            Upstream::https(&format!("{}:9443", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", "look.test"));
+        let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": node.dir.path().join("trust")}));
         Self { node, upstream, relay }
     }
 
-    fn run(&self, mut command: Command, variables: &BTreeMap<String, String>) -> Ended {
-        command.env_clear().envs(variables);
-        run_with(Stdio::null(), self.node.dir.path(), &mut command)
+    fn run(&self, mut command: Command, env: &BTreeMap<String, String>) -> ProcessOutput {
+        command.env_clear().envs(env);
+        run_with_env(Stdio::null(), self.node.dir.path(), &mut command)
     }
 
     /// Calls with the CA and without it.
-    fn judge(&self, command: impl Fn() -> Command) {
-        let ended = self.run(command(), &self.relay.environment());
-        assert!(ended.success && ended.out.contains("GET /v1/things?of=mine HTTP/1.1"), "{ended:#?}");
-        assert_eq!(self.upstream.seen().len(), 1);
-        let line = self.node.audited_once(|line| line["path"] == "/v1/things");
-        assert!(is(&line, &[("verdict", "allow"), ("rule", "look")]) && line["intercepted"] == true, "{line}");
-        let ended = self.run(command(), &self.relay.environment_without_trust());
-        assert!(!ended.success, "{ended:#?}");
-        let line = self.node.audited_once(|line| line["reason"] == "client_rejected_ca");
-        assert!(line["detail"].as_str().is_some_and(|detail| detail.contains("does not trust the pod's CA")), "{line}");
-        println!("without the CA: {}", line["detail"]);
-        assert_eq!(self.upstream.seen().len(), 1);
+    fn assert_intercepted(&self, command: impl Fn() -> Command) {
+        let output = self.run(command(), &self.relay.environment());
+        assert!(output.success && output.stdout.contains("GET /v1/things?of=mine HTTP/1.1"), "{output:#?}");
+        assert_eq!(self.upstream.received().len(), 1);
+        let record = self.node.wait_for_record(|record| record["path"] == "/v1/things");
+        assert!(has_fields(&record, &[("verdict", "allow"), ("rule", "look")]) && record["intercepted"] == true, "{record}");
+        let output = self.run(command(), &self.relay.environment_without_trust());
+        assert!(!output.success, "{output:#?}");
+        let record = self.node.wait_for_record(|record| record["reason"] == "client_rejected_ca");
+        assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("does not trust the pod's CA")), "{record}");
+        println!("without the CA: {}", record["detail"]);
+        assert_eq!(self.upstream.received().len(), 1);
     }
 }
 
 #[test]
 #[ignore = "interop: needs curl"]
-fn curl_calls_through_an_intercepted_tunnel() {
+fn intercepts_curl() {
     let curl = installed("curl");
-    let guest = Guest::start();
-    guest.judge(|| {
+    let fixture = Fixture::start();
+    fixture.assert_intercepted(|| {
         let mut command = Command::new(&curl);
         command.args(["-q", "-sSf", "--max-time", "20", URL]);
         command
@@ -70,54 +70,54 @@ fn curl_calls_through_an_intercepted_tunnel() {
 
 #[test]
 #[ignore = "interop: needs openssl"]
-fn openssl_calls_through_an_intercepted_tunnel() {
+fn intercepts_openssl() {
     let openssl = installed("openssl");
-    let guest = Guest::start();
-    let proxy = guest.relay.proxy();
+    let fixture = Fixture::start();
+    let proxy = fixture.relay.proxy_addr();
     for version in ["-tls1_2", "-tls1_3"] {
         let mut command = Command::new(&openssl);
         command.args(["s_client", "-proxy", &proxy, "-connect", "look.test:9443", "-servername", "look.test", version]);
         command.args(["-verify_return_error", "-verify_hostname", "look.test", "-x509_strict"]);
-        let ended = guest.run(command, &guest.relay.environment());
-        assert!(ended.out.contains("Verify return code: 0 (ok)") && ended.out.contains("New, TLSv1."), "{ended:#?}");
-        assert!(!ended.out.contains("Reused, ") && !ended.out.contains("ession ticket"), "{ended:#?}");
+        let output = fixture.run(command, &fixture.relay.environment());
+        assert!(output.stdout.contains("Verify return code: 0 (ok)") && output.stdout.contains("New, TLSv1."), "{output:#?}");
+        assert!(!output.stdout.contains("Reused, ") && !output.stdout.contains("ession ticket"), "{output:#?}");
     }
 }
 
 #[test]
 #[ignore = "interop: needs Python"]
-fn python_calls_through_an_intercepted_tunnel() {
+fn intercepts_python_urllib() {
     let python = installed("python3");
-    Guest::start().judge(|| get(&python, "get.py"));
+    Fixture::start().assert_intercepted(|| get_command(&python, "get.py"));
 }
 
 #[test]
 #[ignore = "interop: needs Python with requests, httpx and aiohttp"]
-fn libraries_of_python_call_through_an_intercepted_tunnel() {
+fn intercepts_python_libraries() {
     for library in ["requests", "httpx", "aiohttp"] {
         let python = python_with(library);
-        Guest::start().judge(|| get(&python, &format!("{library}_get.py")));
+        Fixture::start().assert_intercepted(|| get_command(&python, &format!("{library}_get.py")));
     }
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn node_calls_through_an_intercepted_tunnel() {
+fn intercepts_nodejs() {
     let node = installed("node");
-    Guest::start().judge(|| get(&node, "get.mjs"));
+    Fixture::start().assert_intercepted(|| get_command(&node, "get.mjs"));
 }
 
 #[test]
 #[ignore = "interop: needs Go"]
-fn go_calls_through_an_intercepted_tunnel() {
+fn intercepts_go() {
     let go = installed("go");
-    let guest = Guest::start();
-    let program = guest.node.dir.path().join("get");
+    let fixture = Fixture::start();
+    let program = fixture.node.dir.path().join("get");
     let mut build = Command::new(&go);
     build.args(["build", "-o"]).arg(&program).arg(sources().join("intercept/get.go"));
-    let built = build.output().expect("go starts");
-    assert!(built.status.success(), "go build: {}", String::from_utf8_lossy(&built.stderr));
-    guest.judge(|| {
+    let build_output = build.output().expect("go starts");
+    assert!(build_output.status.success(), "go build: {}", String::from_utf8_lossy(&build_output.stderr));
+    fixture.assert_intercepted(|| {
         let mut command = Command::new(&program);
         command.arg(URL);
         command
@@ -126,16 +126,16 @@ fn go_calls_through_an_intercepted_tunnel() {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn java_calls_through_an_intercepted_tunnel() {
+fn intercepts_java() {
     let java = installed("java");
-    Guest::start().judge(|| {
+    Fixture::start().assert_intercepted(|| {
         let mut command = java_program(&java, &[], "intercept/Get.java");
         command.arg(URL);
         command
     });
 }
 
-fn get(interpreter: &Path, file: &str) -> Command {
+fn get_command(interpreter: &Path, file: &str) -> Command {
     let mut command = script(interpreter, &format!("intercept/{file}"));
     command.arg(URL);
     command
@@ -143,41 +143,41 @@ fn get(interpreter: &Path, file: &str) -> Command {
 
 #[test]
 #[ignore = "interop: needs curl, openssl, Python and user namespaces"]
-fn a_running_guest_gets_the_next_ca_and_whatever_starts_in_it_is_served_all_the_time() {
+fn new_processes_survive_ca_rotation() {
     let guest = process::Guest::start("[interception]\nlifetime = \"20s\"\n");
-    guest.start_reader();
-    assert!(guest.reader().contains("GET /v1/things"), "it has read its store before the next CA comes");
-    assert!(guest.curl() && guest.openssl());
-    let read = || std::fs::read_to_string(guest.file("trust/ca.pem")).expect("there at each moment");
-    let first = read();
-    nova_testkit::until("the guest trusts both", || {
-        assert!(guest.curl());
-        read().matches("BEGIN CERTIFICATE").count() == 2
+    guest.start_long_lived_client();
+    assert!(guest.long_lived_request().contains("GET /v1/things"), "it has read its store before the next CA comes");
+    assert!(guest.curl_succeeds() && guest.openssl_verifies());
+    let read_trust_store = || std::fs::read_to_string(guest.file("trust/ca.pem")).expect("there at each moment");
+    let first = read_trust_store();
+    nova_testkit::wait_until("the guest trusts both", || {
+        assert!(guest.curl_succeeds());
+        read_trust_store().matches("BEGIN CERTIFICATE").count() == 2
     });
-    assert!(guest.reader().contains("GET /v1/things"), "what was read before goes on to be good");
-    nova_testkit::until("the first one is over and gone", || {
-        assert!(guest.curl());
-        !read().contains(&first)
+    assert!(guest.long_lived_request().contains("GET /v1/things"), "what was read before goes on to be good");
+    nova_testkit::wait_until("the first one is over and gone", || {
+        assert!(guest.curl_succeeds());
+        !read_trust_store().contains(&first)
     });
-    assert!(guest.openssl());
-    let said = guest.reader();
-    assert!(said.starts_with("failed: "), "its CA is over: {said}");
+    assert!(guest.openssl_verifies());
+    let result = guest.long_lived_request();
+    assert!(result.starts_with("failed: "), "its CA is over: {result}");
 }
 
 #[test]
 #[ignore = "interop: needs curl, openssl, Python and user namespaces"]
-fn after_the_supervisor_was_killed_what_starts_in_the_same_guest_is_served_again() {
+fn new_processes_recover_after_restart() {
     let mut guest = process::Guest::start("");
-    guest.start_reader();
-    assert!(guest.reader().contains("GET /v1/things"));
-    assert!(guest.curl() && guest.openssl());
+    guest.start_long_lived_client();
+    assert!(guest.long_lived_request().contains("GET /v1/things"));
+    assert!(guest.curl_succeeds() && guest.openssl_verifies());
     guest.node.restart();
-    nova_testkit::until("curl is served again", || guest.curl());
-    assert!(guest.openssl());
-    let said = guest.reader();
-    assert!(said.starts_with("failed: "), "it knows the CA of before only: {said}");
-    let named = |line: &serde_json::Value| {
-        line["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
+    nova_testkit::wait_until("curl is served again", || guest.curl_succeeds());
+    assert!(guest.openssl_verifies());
+    let result = guest.long_lived_request();
+    assert!(result.starts_with("failed: "), "it knows the CA of before only: {result}");
+    let has_remedy = |record: &serde_json::Value| {
+        record["detail"].as_str().is_some_and(|detail| detail.contains("restart it if it read its store before"))
     };
-    nova_testkit::until("the log says what to do", || guest.node.audit().iter().any(named));
+    nova_testkit::wait_until("the log says what to do", || guest.node.audit_records().iter().any(has_remedy));
 }

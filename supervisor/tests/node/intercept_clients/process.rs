@@ -8,12 +8,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_testkit::programs::installed;
-use nova_testkit::{Node, Plan, Upstream, X, issue, token, until, workspace_binary};
+use nova_testkit::{Node, NodeOptions, Upstream, POD_X, issue_cert, boot_token, wait_until, workspace_binary};
 
 use super::{RULES, URL};
 
 /// Runs one file after the other, each in a shell of its own.
-const APP: &str = r#"
+const APP_SCRIPT: &str = r#"
 n=1
 while :; do
     until [ -e "$DIR/ask.$n" ]; do sleep 0.02; done
@@ -25,7 +25,7 @@ done
 "#;
 
 /// Reads its trust store once, as most programs do, and calls whenever it is asked to.
-const READS_ONCE: &str = r#"
+const LONG_LIVED_CLIENT: &str = r#"
 import os, ssl, sys, time, urllib.request
 context = ssl.create_default_context()
 place, number = os.environ["DIR"], 1
@@ -46,8 +46,8 @@ pub(crate) struct Guest {
     pub(crate) node: Node,
     _upstream: Upstream,
     init: Child,
-    asked: AtomicUsize,
-    asked_once: AtomicUsize,
+    next_command: AtomicUsize,
+    next_client_request: AtomicUsize,
 }
 
 impl Guest {
@@ -57,27 +57,27 @@ impl Guest {
         installed("curl");
         installed("openssl");
         let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
-        let plan = Plan {
+        let plan = NodeOptions {
             rules: RULES.to_owned(),
             hosts,
             half_close: false,
             sections: sections.to_owned(),
-            ..Plan::default()
+            ..NodeOptions::default()
         };
-        let node = Node::with(plan);
-        let who = issue(&node.web, "spiffe://web/host", "look.test");
-        let upstream = Upstream::https(&format!("{}:9443", node.ip(80)), &who);
+        let node = Node::start_with(plan);
+        let server_cert = issue_cert(&node.web_ca, "spiffe://web/host", "look.test");
+        let upstream = Upstream::https(&format!("{}:9443", node.ip(80)), &server_cert);
         let dir = node.dir.path();
-        let pod = dir.join("guests").join(X);
+        let pod = dir.join("guests").join(POD_X);
         let link = pod.join("relay");
         fs::create_dir(&link).expect("a folder");
         symlink(pod.join("v.sock_15001"), link.join("host_15001")).expect("linked");
-        fs::write(dir.join("once.py"), READS_ONCE).expect("written");
+        fs::write(dir.join("once.py"), LONG_LIVED_CLIENT).expect("written");
         let config = serde_json::json!({
-            "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(token(X)),
+            "workload": "x", "workload_ip": node.ip(11), "boot_token": hex::encode(boot_token(POD_X)),
             "link": {"unix": {"dir": link}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
             "proxy_port": 3128, "trust_dir": dir.join("trust"), "relay": workspace_binary("nova-relay"),
-            "command": ["/bin/sh", "-c", APP], "env": {"DIR": dir},
+            "command": ["/bin/sh", "-c", APP_SCRIPT], "env": {"DIR": dir},
         });
         let file = dir.join("guest.json");
         fs::write(&file, config.to_string()).expect("written");
@@ -90,47 +90,47 @@ impl Guest {
             .stdin(Stdio::null())
             .spawn()
             .expect("unshare starts");
-        Self { node, _upstream: upstream, init, asked: AtomicUsize::new(1), asked_once: AtomicUsize::new(1) }
+        Self { node, _upstream: upstream, init, next_command: AtomicUsize::new(1), next_client_request: AtomicUsize::new(1) }
     }
 
     /// What a shell of the app says to these commands.
     pub(crate) fn run(&self, commands: &str) -> String {
-        self.ask(("ask", "answer"), self.asked.fetch_add(1, Ordering::Relaxed), commands)
+        self.exchange(("ask", "answer"), self.next_command.fetch_add(1, Ordering::Relaxed), commands)
     }
 
     /// Whether curl, started now, gets an answer.
-    pub(crate) fn curl(&self) -> bool {
+    pub(crate) fn curl_succeeds(&self) -> bool {
         self.run(&format!("curl -q -sSf --max-time 20 '{URL}'")).contains("GET /v1/things?of=mine HTTP/1.1")
     }
 
     /// Whether openssl, started now, believes the certificate.
-    pub(crate) fn openssl(&self) -> bool {
-        let tunnel = "openssl s_client -proxy 127.0.0.1:3128 -connect look.test:9443 -servername look.test";
-        let strict = "-verify_return_error -verify_hostname look.test -x509_strict < /dev/null";
-        self.run(&format!("{tunnel} {strict}")).contains("Verify return code: 0 (ok)")
+    pub(crate) fn openssl_verifies(&self) -> bool {
+        let connect = "openssl s_client -proxy 127.0.0.1:3128 -connect look.test:9443 -servername look.test";
+        let verify_flags = "-verify_return_error -verify_hostname look.test -x509_strict < /dev/null";
+        self.run(&format!("{connect} {verify_flags}")).contains("Verify return code: 0 (ok)")
     }
 
     /// Starts the program that reads its store once.
-    pub(crate) fn start_reader(&self) {
+    pub(crate) fn start_long_lived_client(&self) {
         let python = installed("python3");
         self.run(&format!("{} \"$DIR/once.py\" '{URL}' > /dev/null 2>&1 &", python.display()));
     }
 
     /// What it gets now.
-    pub(crate) fn reader(&self) -> String {
-        self.ask(("once", "said"), self.asked_once.fetch_add(1, Ordering::Relaxed), "")
+    pub(crate) fn long_lived_request(&self) -> String {
+        self.exchange(("once", "said"), self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.node.dir.path().join(name)
     }
 
-    fn ask(&self, (question, answer): (&str, &str), number: usize, text: &str) -> String {
-        let (beside, answer) = (self.file(".question"), self.file(&format!("{answer}.{number}")));
-        fs::write(&beside, text).expect("written");
-        fs::rename(beside, self.file(&format!("{question}.{number}"))).expect("renamed");
-        until("the app answers", || answer.exists());
-        fs::read_to_string(answer).expect("text")
+    fn exchange(&self, (request_prefix, response_prefix): (&str, &str), number: usize, text: &str) -> String {
+        let (temp_path, response_path) = (self.file(".question"), self.file(&format!("{response_prefix}.{number}")));
+        fs::write(&temp_path, text).expect("written");
+        fs::rename(temp_path, self.file(&format!("{request_prefix}.{number}"))).expect("renamed");
+        wait_until("the app answers", || response_path.exists());
+        fs::read_to_string(response_path).expect("text")
     }
 }
 

@@ -12,19 +12,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{self, A, App, Link, Node, Plan, RULES, Tls, Upstream, X, hello, is, token, until};
+use nova_testkit::{self, POD_A, AppLog, GuestStream, Node, NodeOptions, RULES, TlsClient, Upstream, POD_X, encode_hello, has_fields, boot_token, wait_until};
 
-use self::attacks::{ATTACKS, Attack, Door, PLAIN, RPC};
+use self::attacks::{ATTACKS, Attack, EntryPoint, HTTP_PORT, GRPC_PORT};
 
 /// What the supervisor may have of address space. Half of it is reserved for its threads before anybody calls.
-const SPACE: u64 = 1 << 30;
+const ADDRESS_SPACE_LIMIT: u64 = 1 << 30;
 /// An attack has had its effect after this long, whatever is still to come.
-const LONGEST: Duration = Duration::from_secs(20);
+const MAX_ATTACK_DURATION: Duration = Duration::from_secs(20);
 
-fn plan() -> Plan {
-    let plan = Plan::default()
-        .with_port(&format!("{{name: plain, port: {PLAIN}, target_port: 18080, mode: tcp, protocol: http}}"))
-        .with_port(&format!("{{name: rpc, port: {RPC}, target_port: 18051, mode: tcp, protocol: grpc}}"));
+fn plan() -> NodeOptions {
+    let plan = NodeOptions::default()
+        .with_port(&format!("{{name: plain, port: {HTTP_PORT}, target_port: 18080, mode: tcp, protocol: http}}"))
+        .with_port(&format!("{{name: rpc, port: {GRPC_PORT}, target_port: 18051, mode: tcp, protocol: grpc}}"));
     let rules = "  - id: outside-to-a-plain
     tenant: t
     from: {cidr: NET.96/28}
@@ -42,51 +42,51 @@ fn plan() -> Plan {
     to: {workload: b, port: https}
     http: {methods: [GET], paths: ['/**']}
 ";
-    Plan { rules: format!("{RULES}{rules}"), space: Some(SPACE), log: "warn", ..plan }
+    NodeOptions { rules: format!("{RULES}{rules}"), max_address_space: Some(ADDRESS_SPACE_LIMIT), log: "warn", ..plan }
 }
 
 /// A node whose apps and destinations help an attack while there is one.
-struct Scene {
+struct Fixture {
     node: Node,
     under_attack: Arc<AtomicBool>,
-    _outside: [Upstream; 2],
+    _upstreams: [Upstream; 2],
 }
 
-impl Scene {
+impl Fixture {
     fn start() -> Self {
-        nova_testkit::many_descriptors();
-        let (node, under_attack) = (Node::with(plan()), Arc::new(AtomicBool::new(false)));
-        let [app, web] = [(); 2].map(|()| Arc::clone(&under_attack));
-        node.guest(A).serve(move |mut link: Link, _: &App| {
+        nova_testkit::raise_fd_limit();
+        let (node, under_attack) = (Node::start_with(plan()), Arc::new(AtomicBool::new(false)));
+        let [app_flag, upstream_flag] = [(); 2].map(|()| Arc::clone(&under_attack));
+        node.guest(POD_A).serve(move |mut link: GuestStream, _: &AppLog| {
             // An error is the end of its caller.
             let _ = match link.target.contains("15432") {
                 true => flood(&mut link),
-                false => help(&mut link, &app),
+                false => collude(&mut link, &app_flag),
             };
         });
-        let outside = [
-            Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| drop(help(&mut tcp, &web))),
+        let upstreams = [
+            Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| drop(collude(&mut tcp, &upstream_flag))),
             Upstream::start(&format!("{}:5432", node.ip(80)), |mut tcp| drop(flood(&mut tcp))),
         ];
-        Self { node, under_attack, _outside: outside }
+        Self { node, under_attack, _upstreams: upstreams }
     }
 
     /// Opens the connections of an attack and writes, until nothing more is taken and the supervisor holds no more than before.
     /// On a busy machine that may be too early, which makes an attack weaker and no test fail.
-    fn attack(&self, attack: &Attack) -> Vec<Attacker> {
+    fn launch(&self, attack: &Attack) -> Vec<Attacker> {
         self.under_attack.store(true, Ordering::Relaxed);
-        let (bytes, began) = ((attack.bytes)(), Instant::now());
+        let (bytes, start) = ((attack.payload)(), Instant::now());
         let mut attackers: Vec<_> =
-            (0..attack.many).filter_map(|_| Attacker::at(&self.node, attack.door).ok()).collect();
+            (0..attack.connections).filter_map(|_| Attacker::connect(&self.node, attack.entry).ok()).collect();
         // What may be sent in HTTP/2 before the other side has said more.
-        let (mut most, mut held, mut moved) = (60_000, 0, Instant::now());
-        while moved.elapsed() < Duration::from_secs(1) && began.elapsed() < LONGEST && self.node.is_running() {
-            let written: usize = attackers.iter_mut().map(|attacker| attacker.go_on(&bytes, most)).sum();
-            let holds = self.held();
-            if written > 0 || holds > held + (64 << 10) {
-                (held, moved) = (holds, Instant::now());
-            } else if moved.elapsed() > Duration::from_millis(300) {
-                most = usize::MAX;
+        let (mut max_offset, mut held, mut last_progress) = (60_000, 0, Instant::now());
+        while last_progress.elapsed() < Duration::from_secs(1) && start.elapsed() < MAX_ATTACK_DURATION && self.node.is_running() {
+            let written: usize = attackers.iter_mut().map(|attacker| attacker.write_more(&bytes, max_offset)).sum();
+            let held_now = self.held_bytes();
+            if written > 0 || held_now > held + (64 << 10) {
+                (held, last_progress) = (held_now, Instant::now());
+            } else if last_progress.elapsed() > Duration::from_millis(300) {
+                max_offset = usize::MAX;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -94,41 +94,41 @@ impl Scene {
     }
 
     /// Bytes that the supervisor holds for connections.
-    fn held(&self) -> u64 {
-        let ready = self.node.ask(&serde_json::json!({"op": "ready"}));
+    fn held_bytes(&self) -> u64 {
+        let ready = self.node.admin(&serde_json::json!({"op": "ready"}));
         ready
             .and_then(|ready| ready["memory"]["held"].as_u64())
-            .unwrap_or_else(|| crate::pressure::resident(&self.node) << 10)
+            .unwrap_or_else(|| crate::pressure::resident_kib(&self.node) << 10)
     }
 
     /// Another caller of the same workload, and a workload beside it.
-    fn others_are_served(&self, meanwhile: &str) {
+    fn assert_others_served(&self, context: &str) {
         let node = &self.node;
-        let mut caller = nova_testkit::dial(&node.ip(98), &format!("{}:{PLAIN}", node.ip(21))).expect("connected");
+        let mut client = nova_testkit::dial(&node.ip(98), &format!("{}:{HTTP_PORT}", node.ip(21))).expect("connected");
         for _ in 0..3 {
-            caller.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
-            let answer = nova_testkit::read_answer(&mut caller);
-            assert_eq!(answer.map(|answer| answer.status).ok(), Some(200), "{meanwhile}: another caller");
+            client.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").expect("sent");
+            let response = nova_testkit::read_response(&mut client);
+            assert_eq!(response.map(|response| response.status).ok(), Some(200), "{context}: another caller");
         }
-        let beside =
-            Tls::connect(&node.ip(98), &format!("{}:{}", node.ip(31), nova_testkit::HTTPS), Some(&node.svid("x")));
-        let answer = beside.expect("connected").ask("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
-        assert_eq!(answer.status, 200, "{meanwhile}: another workload");
+        let neighbour =
+            TlsClient::connect(&node.ip(98), &format!("{}:{}", node.ip(31), nova_testkit::HTTPS_PORT), Some(&node.svid("x")));
+        let response = neighbour.expect("connected").round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
+        assert_eq!(response.status, 200, "{context}: another workload");
     }
 
-    fn end_of_attack(&self) {
+    fn end_attack(&self) {
         self.under_attack.store(false, Ordering::Relaxed);
-        until("the attackers are gone", || self.node.open("service-a") + self.node.open("x") == 0);
+        wait_until("the attackers are gone", || self.node.open_connections("service-a") + self.node.open_connections("x") == 0);
     }
 }
 
 /// Does what a path says, so that its callers' connections hold as much as they can. What it is sent it reads only in part.
-fn help(link: &mut (impl Read + Write), under_attack: &AtomicBool) -> io::Result<()> {
-    let mut begin = [0; 4096];
+fn collude(link: &mut (impl Read + Write), under_attack: &AtomicBool) -> io::Result<()> {
+    let mut request = [0; 4096];
     loop {
-        let read = link.read(&mut begin)?;
-        let begin = String::from_utf8_lossy(&begin[..read]);
-        match begin.split(' ').nth(1).unwrap_or_default() {
+        let read = link.read(&mut request)?;
+        let request = String::from_utf8_lossy(&request[..read]);
+        match request.split(' ').nth(1).unwrap_or_default() {
             "/head" => {
                 let large = "y".repeat(60_000);
                 link.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX: {large}\r\n\r\n").as_bytes())?;
@@ -164,7 +164,7 @@ fn flood(link: &mut impl Write) -> io::Result<()> {
 
 /// A connection of an attack, and how much of its bytes it has written.
 struct Attacker {
-    to: Socket,
+    socket: Socket,
     written: usize,
 }
 
@@ -174,31 +174,31 @@ enum Socket {
 }
 
 impl Attacker {
-    fn at(node: &Node, door: Door) -> io::Result<Self> {
-        let to = match door {
-            Door::Port(port) => {
+    fn connect(node: &Node, entry: EntryPoint) -> io::Result<Self> {
+        let socket = match entry {
+            EntryPoint::Port(port) => {
                 let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
                 // What waits is to wait in the supervisor, not in the kernel.
                 socket2::SockRef::from(&tcp).set_send_buffer_size(64 * 1024)?;
                 tcp.set_nonblocking(true)?;
                 Socket::Tcp(tcp)
             }
-            Door::Guest(kind, target) => {
-                let mut unix = node.guest(X).try_connect()?;
-                unix.write_all(&hello(kind, false, token(X), target))?;
+            EntryPoint::Guest(kind, target) => {
+                let mut unix = node.guest(POD_X).try_connect()?;
+                unix.write_all(&encode_hello(kind, false, boot_token(POD_X), target))?;
                 unix.set_nonblocking(true)?;
                 Socket::Unix(unix)
             }
         };
-        Ok(Self { to, written: 0 })
+        Ok(Self { socket, written: 0 })
     }
 
     /// Writes what is taken now: how much. Nothing, too, when it was closed: that is one way to survive it.
-    fn go_on(&mut self, bytes: &[u8], most: usize) -> usize {
-        let rest = &bytes[self.written..bytes.len().min(most)];
-        let written = match &mut self.to {
-            Socket::Tcp(tcp) => tcp.write(rest),
-            Socket::Unix(unix) => unix.write(rest),
+    fn write_more(&mut self, bytes: &[u8], max_offset: usize) -> usize {
+        let remaining = &bytes[self.written..bytes.len().min(max_offset)];
+        let written = match &mut self.socket {
+            Socket::Tcp(tcp) => tcp.write(remaining),
+            Socket::Unix(unix) => unix.write(remaining),
         };
         let written = written.unwrap_or(0);
         self.written += written;
@@ -208,31 +208,31 @@ impl Attacker {
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn the_process_outlives_whatever_a_caller_and_a_guest_make_it_hold() {
-    let scene = Scene::start();
+fn survives_memory_exhaustion_attacks() {
+    let fixture = Fixture::start();
     for attack in &ATTACKS {
-        let attackers = scene.attack(attack);
-        assert!(scene.node.is_running(), "{}: {}", attack.name, scene.node.log());
-        scene.others_are_served(attack.name);
+        let attackers = fixture.launch(attack);
+        assert!(fixture.node.is_running(), "{}: {}", attack.name, fixture.node.log());
+        fixture.assert_others_served(attack.name);
         drop(attackers);
-        scene.end_of_attack();
+        fixture.end_attack();
     }
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn who_holds_most_is_refused_and_nobody_else() {
-    let scene = Scene::start();
-    let slow = ATTACKS.iter().find(|attack| attack.name == "an answer that nobody reads").expect("an attack");
-    let _attackers = scene.attack(slow);
-    let refused = |line: &serde_json::Value| line["reason"] == "limit_memory" || line["close"] == "limit_memory";
-    until("some of it is refused", || {
-        scene.others_are_served("a flood of answers");
-        scene.node.audit().iter().any(refused)
+fn sheds_only_largest_consumer() {
+    let fixture = Fixture::start();
+    let unread_response = ATTACKS.iter().find(|attack| attack.name == "an answer that nobody reads").expect("an attack");
+    let _attackers = fixture.launch(unread_response);
+    let hit_memory_limit = |record: &serde_json::Value| record["reason"] == "limit_memory" || record["close"] == "limit_memory";
+    wait_until("some of it is refused", || {
+        fixture.assert_others_served("a flood of answers");
+        fixture.node.audit_records().iter().any(hit_memory_limit)
     });
-    let lines = scene.node.audit();
-    let attacker = format!("{}:", scene.node.ip(99));
-    assert!(lines.iter().filter(|line| refused(line)).all(|line| {
-        is(line, &[("workload", "service-a")]) && line["src"].as_str().is_none_or(|src| src.starts_with(&attacker))
+    let records = fixture.node.audit_records();
+    let attacker = format!("{}:", fixture.node.ip(99));
+    assert!(records.iter().filter(|record| hit_memory_limit(record)).all(|record| {
+        has_fields(record, &[("workload", "service-a")]) && record["src"].as_str().is_none_or(|src| src.starts_with(&attacker))
     }));
 }

@@ -1,22 +1,22 @@
 //! Bytes that are cheap to send and dear to keep.
 
-use nova_testkit::h2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, frame};
+use nova_testkit::h2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, encode_frame};
 use nova_testkit::hpack_of;
 
 /// A request of HTTP/1.1 with a field of this size.
-pub(super) fn http1(method: &str, path: &str, large: usize, more: &str) -> Vec<u8> {
-    format!("{method} {path} HTTP/1.1\r\nHost: a\r\n{more}X: {}\r\n\r\n", "y".repeat(large)).into_bytes()
+pub(super) fn http1(method: &str, path: &str, padding: usize, extra_headers: &str) -> Vec<u8> {
+    format!("{method} {path} HTTP/1.1\r\nHost: a\r\n{extra_headers}X: {}\r\n\r\n", "y".repeat(padding)).into_bytes()
 }
 
 /// A client of HTTP/2 whose windows never close.
-pub(super) fn begun() -> Vec<u8> {
-    let settings = frame(SETTINGS, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
-    [PREFACE, &settings, &frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes())].concat()
+pub(super) fn h2_preamble() -> Vec<u8> {
+    let settings = encode_frame(SETTINGS, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
+    [PREFACE, &settings, &encode_frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes())].concat()
 }
 
 /// As many streams as a caller may have open, each with so many fields of 4,000 bytes, which are sent once and then named by a byte
 /// each, and with the begin of a body. A path with a host is one for a proxy.
-pub(super) fn streams(method: &str, path: &str, fields: usize, body: usize) -> Vec<u8> {
+pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
     let (scheme, authority, path) = match path.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {
         Some((authority, path)) => ("http", authority, format!("/{path}")),
         None => ("https", "service-a.t.nova", path.to_owned()),
@@ -30,32 +30,32 @@ pub(super) fn streams(method: &str, path: &str, fields: usize, body: usize) -> V
         ("te", "trailers"),
     ];
     // A literal field that the reader is to remember: `x`, and a value of 4,000 bytes. It is the 62nd of its table then.
-    let remembered = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
-    let mut bytes = begun();
+    let indexed_field = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
+    let mut bytes = h2_preamble();
     for stream in (1..200).step_by(2) {
-        let large = match (fields, stream) {
+        let large_fields = match (field_count, stream) {
             (0, _) => Vec::new(),
-            (_, 1) => [remembered.clone(), vec![0xbe; fields - 1]].concat(),
-            _ => vec![0xbe; fields],
+            (_, 1) => [indexed_field.clone(), vec![0xbe; field_count - 1]].concat(),
+            _ => vec![0xbe; field_count],
         };
-        let flags = END_HEADERS | if body == 0 { END_STREAM } else { 0 };
-        bytes.extend(frame(HEADERS, flags, stream, &[hpack_of(&head), large].concat()));
-        if body > 0 {
-            bytes.extend(frame(DATA, 0, stream, &vec![b'x'; body]));
+        let flags = END_HEADERS | if body_len == 0 { END_STREAM } else { 0 };
+        bytes.extend(encode_frame(HEADERS, flags, stream, &[hpack_of(&head), large_fields].concat()));
+        if body_len > 0 {
+            bytes.extend(encode_frame(DATA, 0, stream, &vec![b'x'; body_len]));
         }
     }
     bytes
 }
 
 /// A head of which the last piece never comes.
-pub(super) fn pieces() -> Vec<u8> {
+pub(super) fn unterminated_headers() -> Vec<u8> {
     let head = [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/silent")];
-    let piece = frame(CONTINUATION, 0, 1, &hpack_of(&[("x", &"y".repeat(15_000))]));
-    [begun(), frame(HEADERS, END_STREAM, 1, &hpack_of(&head)), piece.repeat(3)].concat()
+    let continuation = encode_frame(CONTINUATION, 0, 1, &hpack_of(&[("x", &"y".repeat(15_000))]));
+    [h2_preamble(), encode_frame(HEADERS, END_STREAM, 1, &hpack_of(&head)), continuation.repeat(3)].concat()
 }
 
 /// Request bodies that fill the connection window with DATA frames of one byte each.
 pub(super) fn tiny_frames() -> Vec<u8> {
-    let frames: Vec<_> = (1..200).step_by(2).flat_map(|stream| frame(DATA, 0, stream, b"x")).collect();
+    let frames: Vec<_> = (1..200).step_by(2).flat_map(|stream| encode_frame(DATA, 0, stream, b"x")).collect();
     [streams("POST", "/silent", 0, 1), frames.repeat(10_000)].concat()
 }

@@ -3,11 +3,11 @@
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use nova_testkit::{Node, Plan, Upstream, X, in_time, is, until};
+use nova_testkit::{Node, NodeOptions, Upstream, POD_X, with_timeout, has_fields, wait_until};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::support::{WILDCARD, came, connect, connect_as, echo, get, plan, status};
+use super::support::{WILDCARD_RULES, assert_accepted, connect, connect_as, start_echo, get, plan, read_status};
 
 /// A listener that takes nobody: its queue is full, so that the kernel drops what comes.
 struct BlackHole {
@@ -16,7 +16,7 @@ struct BlackHole {
 }
 
 impl BlackHole {
-    fn at(address: &str) -> Self {
+    fn bind(address: &str) -> Self {
         let address: std::net::SocketAddr = address.parse().expect("an address");
         let listener = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         listener.bind(&address.into()).expect("bound");
@@ -31,7 +31,7 @@ impl BlackHole {
 }
 
 /// Connections of `from` to `to` that are not answered.
-fn unanswered(from: &str, to: &str) -> usize {
+fn count_syn_sent(from: &str, to: &str) -> usize {
     let hex = |text: &str| {
         let (ip, port) = text.split_once(':').unwrap_or((text, ""));
         let ip = u32::from_ne_bytes(ip.parse::<Ipv4Addr>().expect("an address").octets());
@@ -45,32 +45,32 @@ fn unanswered(from: &str, to: &str) -> usize {
 }
 
 #[test]
-fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
+fn coalesces_dials_to_dead_host() {
     let node = Node::start();
     let dead = format!("{}:5432", node.ip(80));
-    let mut hole = Some(BlackHole::at(&dead));
+    let mut hole = Some(BlackHole::bind(&dead));
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     let mut storm: Vec<_> = (0..40)
         .map(|_| {
-            let mut link = node.proxy(X);
+            let mut link = node.connect_proxy(POD_X);
             link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
             link
         })
         .collect();
-    until("it is tried", || unanswered(&node.ip(11), &dead) > 0);
-    let mut most = 0;
+    wait_until("it is tried", || count_syn_sent(&node.ip(11), &dead) > 0);
+    let mut max_attempts = 0;
     for _ in 0..10 {
         assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-        most = most.max(unanswered(&node.ip(11), &dead));
+        max_attempts = max_attempts.max(count_syn_sent(&node.ip(11), &dead));
     }
-    assert_eq!(most, 1, "it is still tried while others are served");
+    assert_eq!(max_attempts, 1, "it is still tried while others are served");
     for link in &mut storm {
-        assert_eq!(status(link), 504);
+        assert_eq!(read_status(link), 504);
     }
-    node.audited(40, |line| is(line, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")]));
+    node.wait_for_records(40, |record| has_fields(record, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")]));
     // With the port closed, a new attempt gets 502, so 504 is the cached failure. It expires after a second.
-    until("the failure is cached", || {
-        let hole = hole.take().unwrap_or_else(|| BlackHole::at(&dead));
+    wait_until("the failure is cached", || {
+        let hole = hole.take().unwrap_or_else(|| BlackHole::bind(&dead));
         connect(&node, "tcp.test:5432");
         drop(hole);
         connect(&node, "tcp.test:5432") == 504
@@ -78,71 +78,71 @@ fn a_storm_of_dials_to_a_dead_host_tries_it_once_and_holds_up_nobody_else() {
 }
 
 #[test]
-fn a_host_that_comes_back_is_found_within_seconds() {
+fn retries_recovered_host() {
     let node = Node::start();
     assert_eq!(connect(&node, "tcp.test:5432"), 502);
-    let upstream = echo(&format!("{}:5432", node.ip(80)));
-    until("it is tried again", || connect(&node, "tcp.test:5432") == 200);
-    came(&upstream, 1);
+    let upstream = start_echo(&format!("{}:5432", node.ip(80)));
+    wait_until("it is tried again", || connect(&node, "tcp.test:5432") == 200);
+    assert_accepted(&upstream, 1);
 }
 
 #[test]
-fn a_host_that_never_ends_its_handshake_fails_in_time_and_holds_up_nobody_else() {
+fn times_out_stalled_upstream_handshake() {
     let node = Node::start();
     let silent = Upstream::start(&format!("{}:9443", node.ip(80)), |stream| {
         std::thread::sleep(Duration::from_secs(60));
         drop(stream);
     });
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let mut slow = node.proxy(X);
+    let mut slow = node.connect_proxy(POD_X);
     slow.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: x\r\n\r\n");
-    until("it is dialled", || silent.accepted() == 1);
+    wait_until("it is dialled", || silent.accepted() == 1);
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
     assert!(
         nova_testkit::latency::is_pending(&slow.stream),
         "the other request was served only after the handshake timed out"
     );
-    assert_eq!(in_time("the handshake is given up", move || status(&mut slow)), 504);
+    assert_eq!(with_timeout("the handshake is given up", move || read_status(&mut slow)), 504);
 }
 
 #[test]
-fn an_address_that_says_nothing_does_not_hold_up_the_next_one() {
+fn races_past_unresponsive_address() {
     let hosts = vec![("two.dns.test".to_owned(), "NET.82, NET.80".to_owned())];
-    let node = Node::with(Plan { hosts, ..plan() });
-    let _hole = BlackHole::at(&format!("{}:8080", node.ip(82)));
-    let upstream = echo(&format!("{}:8080", node.ip(80)));
+    let node = Node::start_with(NodeOptions { hosts, ..plan() });
+    let _hole = BlackHole::bind(&format!("{}:8080", node.ip(82)));
+    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "two.dns.test:8080"), 200);
-    came(&upstream, 1);
-    until("the other attempt is given up", || unanswered(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0);
+    assert_accepted(&upstream, 1);
+    wait_until("the other attempt is given up", || count_syn_sent(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0);
 }
 
 #[test]
-fn every_dial_comes_from_the_callers_own_address() {
-    let node = Node::with(Plan { rules: format!("{}{WILDCARD}", nova_testkit::RULES), ..plan() });
-    let tunnel = echo(&format!("{}:5432", node.ip(80)));
+fn dials_from_workload_address() {
+    let node = Node::start_with(NodeOptions { rules: format!("{}{WILDCARD_RULES}", nova_testkit::RULES), ..plan() });
+    let tunnel = start_echo(&format!("{}:5432", node.ip(80)));
     let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "tcp.test:5432"), 200);
-    assert_eq!(super::support::socks(&node, b"tcp.test", 5432), Some(0));
+    assert_eq!(super::support::socks_connect(&node, b"tcp.test", 5432), Some(0));
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-    let mut link = connect_as(&node, nova_testkit::B, "plain.test:8080").1;
+    let mut link = connect_as(&node, nova_testkit::POD_B, "plain.test:8080").1;
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(status(&mut link), 200);
-    until("all have come", || tunnel.accepted() == 2 && plain.accepted() == 2);
+    assert_eq!(read_status(&mut link), 200);
+    wait_until("all have come", || tunnel.accepted() == 2 && plain.accepted() == 2);
     assert_eq!(*tunnel.peers.lock().expect("no panic"), [node.ip(11), node.ip(11)]);
     assert_eq!(*plain.peers.lock().expect("no panic"), [node.ip(11), node.ip(31)]);
 }
 
 #[test]
-fn one_destination_cannot_use_up_the_connections_of_an_endpoint() {
-    let node = Node::with(Plan::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})));
-    let tunnel = echo(&format!("{}:5432", node.ip(80)));
+fn limits_connections_per_destination() {
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})));
+    let tunnel = start_echo(&format!("{}:5432", node.ip(80)));
     let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let open: Vec<_> = (0..3).map(|_| connect_as(&node, X, "tcp.test:5432")).collect();
+    let open: Vec<_> = (0..3).map(|_| connect_as(&node, POD_X, "tcp.test:5432")).collect();
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(connect(&node, "tcp.test:5432"), 503);
-    node.audited_once(|line| is(line, &[("reason", "limit_connections"), ("detail", "destination")]));
+    node.wait_for_record(|record| has_fields(record, &[("reason", "limit_connections"), ("detail", "destination")]));
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200, "another destination");
-    came(&tunnel, 3);
+    assert_accepted(&tunnel, 3);
     drop(open);
-    until("places come back", || connect(&node, "tcp.test:5432") == 200);
+    wait_until("places come back", || connect(&node, "tcp.test:5432") == 200);
 }

@@ -12,52 +12,52 @@ use nova_testkit::Shared;
 
 /// A question as it came.
 #[derive(Clone)]
-pub(crate) struct Asked {
+pub(crate) struct DnsQuery {
     /// Lower case, with the final dot.
     pub(crate) name: String,
     pub(crate) kind: RecordType,
     pub(crate) tcp: bool,
     /// How many questions came before it.
-    pub(crate) before: usize,
+    pub(crate) index: usize,
     message: Message,
 }
 
-pub(crate) struct Dns {
-    asked: Shared<Vec<Asked>>,
+pub(crate) struct DnsServer {
+    queries: Shared<Vec<DnsQuery>>,
 }
 
-impl Dns {
+impl DnsServer {
     /// Listens on `address`. Every packet of an answer is sent; none is silence. Over TCP the first one is.
-    pub(crate) fn start(address: &str, answer: impl Fn(&Asked) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Self {
+    pub(crate) fn start(address: &str, handler: impl Fn(&DnsQuery) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Self {
         let udp = UdpSocket::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
         let tcp = TcpListener::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
-        let asked: Shared<Vec<Asked>> = Arc::default();
-        let answer = Arc::new(answer);
-        let (seen, answers) = (Arc::clone(&asked), Arc::clone(&answer));
+        let queries: Shared<Vec<DnsQuery>> = Arc::default();
+        let handler = Arc::new(handler);
+        let (log, udp_handler) = (Arc::clone(&queries), Arc::clone(&handler));
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
-            while let Ok((count, peer)) = udp.recv_from(&mut buffer) {
-                let Some(question) = note(&seen, &buffer[..count], false) else { continue };
+            while let Ok((len, peer)) = udp.recv_from(&mut buffer) {
+                let Some(query) = record_query(&log, &buffer[..len], false) else { continue };
                 // All on this thread: the answer for one family must not come much later than that for the other.
-                for packet in answers(&question) {
+                for packet in udp_handler(&query) {
                     let _ = udp.send_to(&packet, peer);
                 }
             }
         });
-        let seen = Arc::clone(&asked);
+        let log = Arc::clone(&queries);
         std::thread::spawn(move || {
             for mut stream in tcp.incoming().flatten() {
-                let (answer, seen) = (Arc::clone(&answer), Arc::clone(&seen));
+                let (handler, log) = (Arc::clone(&handler), Arc::clone(&log));
                 std::thread::spawn(move || {
                     let mut length = [0; 2];
                     while stream.read_exact(&mut length).is_ok() {
                         let mut bytes = vec![0; usize::from(u16::from_be_bytes(length))];
-                        let Some(question) =
-                            stream.read_exact(&mut bytes).ok().and_then(|()| note(&seen, &bytes, true))
+                        let Some(query) =
+                            stream.read_exact(&mut bytes).ok().and_then(|()| record_query(&log, &bytes, true))
                         else {
                             return;
                         };
-                        for packet in answer(&question).into_iter().take(1) {
+                        for packet in handler(&query).into_iter().take(1) {
                             let length = u16::try_from(packet.len()).expect("fits").to_be_bytes();
                             let _ = stream.write_all(&[&length[..], &packet].concat());
                         }
@@ -65,42 +65,42 @@ impl Dns {
                 });
             }
         });
-        Self { asked }
+        Self { queries }
     }
 
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        self.asked.lock().expect("no panic").clone()
+    pub(crate) fn queries(&self) -> Vec<DnsQuery> {
+        self.queries.lock().expect("no panic").clone()
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.asked().len()
+        self.queries().len()
     }
 
     /// The names that were asked about, in order.
     pub(crate) fn names(&self) -> Vec<String> {
-        self.asked().into_iter().map(|asked| asked.name).collect()
+        self.queries().into_iter().map(|query| query.name).collect()
     }
 }
 
-fn note(asked: &Mutex<Vec<Asked>>, bytes: &[u8], tcp: bool) -> Option<Asked> {
+fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Option<DnsQuery> {
     let message = Message::from_vec(bytes).ok()?;
-    let query = message.queries.first()?.clone();
-    let mut asked = asked.lock().expect("no panic");
-    let name = query.name().to_ascii().to_ascii_lowercase();
+    let question = message.queries.first()?.clone();
+    let mut queries = queries.lock().expect("no panic");
+    let name = question.name().to_ascii().to_ascii_lowercase();
     // Who has no answer after a third of a second says the same again, with the same ID: that is no other question.
-    let is_same = |known: &&Asked| known.name == name && known.kind == query.query_type() && known.tcp == tcp;
-    let last = asked.iter().rev().find(is_same);
-    if let Some(known) = last.filter(|known| known.message.metadata.id == message.metadata.id) {
-        return Some(known.clone());
+    let is_same = |earlier: &&DnsQuery| earlier.name == name && earlier.kind == question.query_type() && earlier.tcp == tcp;
+    let last = queries.iter().rev().find(is_same);
+    if let Some(earlier) = last.filter(|earlier| earlier.message.metadata.id == message.metadata.id) {
+        return Some(earlier.clone());
     }
-    let question = Asked { name, kind: query.query_type(), tcp, before: asked.len(), message };
-    asked.push(question.clone());
-    Some(question)
+    let query = DnsQuery { name, kind: question.query_type(), tcp, index: queries.len(), message };
+    queries.push(query.clone());
+    Some(query)
 }
 
-impl Asked {
+impl DnsQuery {
     /// An answer with these records.
-    pub(crate) fn with(&self, records: Vec<Record>) -> Message {
+    pub(crate) fn response_with(&self, records: Vec<Record>) -> Message {
         let mut message = Message::response(self.message.metadata.id, OpCode::Query);
         message.metadata.recursion_available = true;
         message.add_queries(self.message.queries.iter().cloned());
@@ -111,38 +111,38 @@ impl Asked {
     /// The addresses of the asked kind, in one answer.
     pub(crate) fn addresses(&self, ttl: u32, addresses: &[&str]) -> Vec<Vec<u8>> {
         let parsed = addresses.iter().map(|address| address.parse::<IpAddr>().expect("an address"));
-        let wanted = parsed.filter(|address| address.is_ipv4() == (self.kind == RecordType::A));
-        packet(&self.with(wanted.map(|address| record(&self.name, ttl, address)).collect()))
+        let matching = parsed.filter(|address| address.is_ipv4() == (self.kind == RecordType::A));
+        encode(&self.response_with(matching.map(|address| address_record(&self.name, ttl, address)).collect()))
     }
 
-    pub(crate) fn refused(&self, code: ResponseCode) -> Vec<Vec<u8>> {
-        let mut message = self.with(Vec::new());
+    pub(crate) fn error_response(&self, code: ResponseCode) -> Vec<Vec<u8>> {
+        let mut message = self.response_with(Vec::new());
         message.metadata.response_code = code;
-        packet(&message)
+        encode(&message)
     }
 }
 
-pub(crate) fn packet(message: &Message) -> Vec<Vec<u8>> {
+pub(crate) fn encode(message: &Message) -> Vec<Vec<u8>> {
     vec![message.to_vec().expect("a message")]
 }
 
-fn name(text: &str) -> Name {
+fn parse_name(text: &str) -> Name {
     Name::from_ascii(text).expect("a name")
 }
 
-pub(crate) fn record(owner: &str, ttl: u32, address: IpAddr) -> Record {
+pub(crate) fn address_record(owner: &str, ttl: u32, address: IpAddr) -> Record {
     let data = match address {
         IpAddr::V4(v4) => RData::A(A(v4)),
         IpAddr::V6(v6) => RData::AAAA(AAAA(v6)),
     };
-    Record::from_rdata(name(owner), ttl, data)
+    Record::from_rdata(parse_name(owner), ttl, data)
 }
 
-pub(crate) fn alias(owner: &str, to: &str) -> Record {
-    Record::from_rdata(name(owner), 60, RData::CNAME(CNAME(name(to))))
+pub(crate) fn cname_record(owner: &str, target: &str) -> Record {
+    Record::from_rdata(parse_name(owner), 60, RData::CNAME(CNAME(parse_name(target))))
 }
 
-pub(crate) fn late(by: Duration, answer: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    std::thread::sleep(by);
-    answer
+pub(crate) fn delayed(delay: Duration, packets: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    std::thread::sleep(delay);
+    packets
 }

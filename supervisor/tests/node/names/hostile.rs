@@ -3,231 +3,231 @@
 use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
-use nova_testkit::{Node, Plan, X, is};
+use nova_testkit::{Node, NodeOptions, POD_X, has_fields};
 
-use super::dns::{Asked, Dns, alias, late, packet, record};
-use super::support::{came, connect, connect_as, dns_of, echo, ended, plan};
+use super::dns::{DnsQuery, DnsServer, cname_record, delayed, encode, address_record};
+use super::support::{assert_accepted, connect, connect_as, start_dns, start_echo, is_egress_request, plan};
 
 /// For lookups that no answer ends.
-const SHORT: &str = "servers = [\"NET.53:5353\"]\ntimeout = \"2s\"";
+const SHORT_TIMEOUT_RESOLVER: &str = "servers = [\"NET.53:5353\"]\ntimeout = \"2s\"";
 
 /// What came of one dial.
-struct Outcome {
+struct DialOutcome {
     status: u16,
     detail: String,
-    dns: Dns,
-    dialled: usize,
+    dns: DnsServer,
+    connections: usize,
 }
 
-fn dial(answer: impl Fn(&Asked, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Outcome {
-    dial_with(plan(), answer)
+fn dial(handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
+    dial_with(plan(), handler)
 }
 
-fn dial_with(plan: Plan, answer: impl Fn(&Asked, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Outcome {
-    let node = Node::with(plan);
-    let home = node.ip(80);
-    let dns = dns_of(&node, move |asked| answer(asked, &home));
-    let upstream = echo(&format!("{}:8080", node.ip(80)));
-    let status = connect_as(&node, X, "a.dns.test:8080").0;
+fn dial_with(plan: NodeOptions, handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
+    let node = Node::start_with(plan);
+    let upstream_ip = node.ip(80);
+    let dns = start_dns(&node, move |query| handler(query, &upstream_ip));
+    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    let status = connect_as(&node, POD_X, "a.dns.test:8080").0;
     let mut detail = String::new();
     if status != 200 {
-        let line = node.audited_once(ended);
-        assert!(is(&line, &[("verdict", "error"), ("reason", "resolve_failed")]), "{line}");
-        detail = line["detail"].as_str().unwrap_or_default().to_owned();
+        let record = node.wait_for_record(is_egress_request);
+        assert!(has_fields(&record, &[("verdict", "error"), ("reason", "resolve_failed")]), "{record}");
+        detail = record["detail"].as_str().unwrap_or_default().to_owned();
     }
     if status == 200 {
-        came(&upstream, 1);
+        assert_accepted(&upstream, 1);
     }
-    Outcome { status, detail, dns, dialled: upstream.accepted() }
+    DialOutcome { status, detail, dns, connections: upstream.accepted() }
 }
 
-fn fails(why: &str, answer: impl Fn(&Asked, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Outcome {
-    let plan = if why == "dns_timeout" { Plan { resolver: SHORT, ..plan() } } else { plan() };
-    let outcome = dial_with(plan, answer);
-    assert_eq!((outcome.status, outcome.detail.as_str(), outcome.dialled), (502, why, 0));
+fn assert_dial_fails(detail: &str, handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
+    let plan = if detail == "dns_timeout" { NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() } } else { plan() };
+    let outcome = dial_with(plan, handler);
+    assert_eq!((outcome.status, outcome.detail.as_str(), outcome.connections), (502, detail, 0));
     outcome
 }
 
 #[test]
-fn a_name_that_does_not_exist_is_asked_about_once() {
-    let outcome = fails("dns_no_name", |asked, _| asked.refused(ResponseCode::NXDomain));
+fn does_not_retry_nxdomain() {
+    let outcome = assert_dial_fails("dns_no_name", |query, _| query.error_response(ResponseCode::NXDomain));
     assert_eq!(outcome.dns.count(), 1);
 }
 
 #[test]
-fn a_name_without_addresses_is_asked_about_once() {
-    assert_eq!(fails("dns_no_address", |asked, _| packet(&asked.with(Vec::new()))).dns.count(), 1);
+fn does_not_retry_empty_answer() {
+    assert_eq!(assert_dial_fails("dns_no_address", |query, _| encode(&query.response_with(Vec::new()))).dns.count(), 1);
 }
 
 #[test]
-fn a_server_that_fails_or_will_not_is_told_apart_from_a_missing_name() {
-    fails("dns_server_failed", |asked, _| asked.refused(ResponseCode::ServFail));
-    fails("dns_server_failed", |asked, _| asked.refused(ResponseCode::Refused));
+fn reports_servfail_and_refused() {
+    assert_dial_fails("dns_server_failed", |query, _| query.error_response(ResponseCode::ServFail));
+    assert_dial_fails("dns_server_failed", |query, _| query.error_response(ResponseCode::Refused));
 }
 
 #[test]
-fn a_server_that_says_nothing_is_a_reason_and_no_hang() {
-    fails("dns_timeout", |_, _| Vec::new());
+fn times_out_silent_server() {
+    assert_dial_fails("dns_timeout", |_, _| Vec::new());
 }
 
 #[test]
-fn a_server_that_is_not_there_is_a_reason_and_no_hang() {
-    let node = Node::with(Plan { resolver: SHORT, ..plan() });
+fn reports_unreachable_server() {
+    let node = Node::start_with(NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() });
     assert_eq!(connect(&node, "a.dns.test:8080"), 502);
-    let line = node.audited_once(ended);
-    assert!(is(&line, &[("reason", "resolve_failed")]) && line["detail"] != "dns_no_name", "{line}");
+    let record = node.wait_for_record(is_egress_request);
+    assert!(has_fields(&record, &[("reason", "resolve_failed")]) && record["detail"] != "dns_no_name", "{record}");
 }
 
 #[test]
-fn a_slow_answer_is_waited_for() {
-    let outcome = dial(|asked, home| late(Duration::from_millis(700), asked.addresses(60, &[home])));
-    assert_eq!((outcome.status, outcome.dialled), (200, 1));
+fn waits_for_slow_response() {
+    let outcome = dial(|query, upstream_ip| delayed(Duration::from_millis(700), query.addresses(60, &[upstream_ip])));
+    assert_eq!((outcome.status, outcome.connections), (200, 1));
 }
 
 #[test]
-fn a_truncated_answer_is_asked_for_again_over_tcp() {
-    let outcome = dial(|asked, home| {
-        if asked.tcp {
-            return asked.addresses(60, &[home]);
+fn retries_truncated_response_over_tcp() {
+    let outcome = dial(|query, upstream_ip| {
+        if query.tcp {
+            return query.addresses(60, &[upstream_ip]);
         }
-        let mut message = asked.with(Vec::new());
+        let mut message = query.response_with(Vec::new());
         message.metadata.truncation = true;
-        packet(&message)
+        encode(&message)
     });
-    assert_eq!((outcome.status, outcome.dialled), (200, 1));
-    assert_eq!(outcome.dns.asked().iter().map(|asked| asked.tcp).collect::<Vec<_>>(), [false, true]);
+    assert_eq!((outcome.status, outcome.connections), (200, 1));
+    assert_eq!(outcome.dns.queries().iter().map(|query| query.tcp).collect::<Vec<_>>(), [false, true]);
 }
 
 #[test]
-fn an_answer_that_is_truncated_over_tcp_too_is_no_answer() {
-    fails("dns_bad_answer", |asked, home| {
-        let mut message = asked.with(vec![record(&asked.name, 60, home.parse().expect("an address"))]);
+fn rejects_truncated_tcp_response() {
+    assert_dial_fails("dns_bad_answer", |query, upstream_ip| {
+        let mut message = query.response_with(vec![address_record(&query.name, 60, upstream_ip.parse().expect("an address"))]);
         message.metadata.truncation = true;
-        packet(&message)
-    });
-}
-
-#[test]
-fn a_server_that_says_nothing_over_tcp_is_a_reason_and_no_hang() {
-    fails("dns_timeout", |asked, _| {
-        let mut message = asked.with(Vec::new());
-        message.metadata.truncation = true;
-        if asked.tcp { Vec::new() } else { packet(&message) }
+        encode(&message)
     });
 }
 
 #[test]
-fn a_second_server_answers_for_one_that_says_nothing_or_is_not_there() {
+fn times_out_silent_tcp_server() {
+    assert_dial_fails("dns_timeout", |query, _| {
+        let mut message = query.response_with(Vec::new());
+        message.metadata.truncation = true;
+        if query.tcp { Vec::new() } else { encode(&message) }
+    });
+}
+
+#[test]
+fn falls_back_from_unresponsive_server() {
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"20s\"";
-    let node = Node::with(Plan { resolver: servers, ..plan() });
-    let home = node.ip(80);
-    let _dns = dns_of(&node, move |asked| asked.addresses(0, &[&home]));
-    let upstream = echo(&format!("{}:8080", node.ip(80)));
+    let node = Node::start_with(NodeOptions { resolver: servers, ..plan() });
+    let upstream_ip = node.ip(80);
+    let _dns = start_dns(&node, move |query| query.addresses(0, &[&upstream_ip]));
+    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "a.dns.test:8080"), 200);
-    let _mute = Dns::start(&format!("{}:5353", node.ip(54)), |_| Vec::new());
+    let _silent = DnsServer::start(&format!("{}:5353", node.ip(54)), |_| Vec::new());
     assert_eq!(connect(&node, "b.dns.test:8080"), 200);
-    came(&upstream, 2);
+    assert_accepted(&upstream, 2);
 }
 
 #[test]
-fn a_second_server_is_asked_when_the_first_one_fails_and_not_when_it_answers() {
+fn falls_back_only_on_server_failure() {
     // With so much time the second one is not asked because the machine is slow.
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"100s\"";
-    let node = Node::with(Plan { resolver: servers, ..plan() });
-    let (home, known) = (node.ip(80), node.ip(80));
-    let _first = Dns::start(&format!("{}:5353", node.ip(54)), move |asked| match asked.name.as_str() {
-        "inside.dns.test." => late(Duration::from_millis(50), asked.addresses(0, &[&known])),
-        "missing.dns.test." => asked.refused(ResponseCode::NXDomain),
-        "failed.dns.test." => asked.refused(ResponseCode::ServFail),
-        _ => asked.refused(ResponseCode::Refused),
+    let node = Node::start_with(NodeOptions { resolver: servers, ..plan() });
+    let (upstream_ip, internal_ip) = (node.ip(80), node.ip(80));
+    let _first = DnsServer::start(&format!("{}:5353", node.ip(54)), move |query| match query.name.as_str() {
+        "inside.dns.test." => delayed(Duration::from_millis(50), query.addresses(0, &[&internal_ip])),
+        "missing.dns.test." => query.error_response(ResponseCode::NXDomain),
+        "failed.dns.test." => query.error_response(ResponseCode::ServFail),
+        _ => query.error_response(ResponseCode::Refused),
     });
-    let second = dns_of(&node, move |asked| match asked.name.as_str() {
-        "inside.dns.test." => asked.refused(ResponseCode::NXDomain),
-        _ => asked.addresses(0, &[&home]),
+    let second = start_dns(&node, move |query| match query.name.as_str() {
+        "inside.dns.test." => query.error_response(ResponseCode::NXDomain),
+        _ => query.addresses(0, &[&upstream_ip]),
     });
-    let upstream = echo(&format!("{}:8080", node.ip(80)));
+    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
     assert_eq!(connect(&node, "inside.dns.test:8080"), 200);
     assert_eq!(connect(&node, "missing.dns.test:8080"), 502);
     assert_eq!(second.names(), [""; 0], "it learns no name that the first one answers for");
     for name in ["failed", "refused"] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 200, "{name}");
     }
-    came(&upstream, 3);
+    assert_accepted(&upstream, 3);
 }
 
 #[test]
-fn an_oversized_answer_is_checked_whole_and_dialled_in_part() {
+fn checks_every_address_of_large_response() {
     // 2,000 addresses, over TCP: more than one message over UDP can carry.
-    let many = |asked: &Asked, home: &str, last: &str| {
-        let mut message = asked.with(Vec::new());
-        if asked.tcp {
-            let records = (0..2000).map(|_| home).chain([last]);
-            message = asked.with(records.map(|text| record(&asked.name, 60, text.parse().expect("one"))).collect());
+    let oversized = |query: &DnsQuery, upstream_ip: &str, last: &str| {
+        let mut message = query.response_with(Vec::new());
+        if query.tcp {
+            let records = (0..2000).map(|_| upstream_ip).chain([last]);
+            message = query.response_with(records.map(|text| address_record(&query.name, 60, text.parse().expect("one"))).collect());
         } else {
             message.metadata.truncation = true;
         }
-        packet(&message)
+        encode(&message)
     };
-    let outcome = dial(move |asked, home| many(asked, home, home));
-    assert_eq!((outcome.status, outcome.dialled), (200, 1));
-    let node = Node::with(plan());
-    let home = node.ip(80);
-    let _dns = dns_of(&node, move |asked| many(asked, &home, "169.254.169.254"));
+    let outcome = dial(move |query, upstream_ip| oversized(query, upstream_ip, upstream_ip));
+    assert_eq!((outcome.status, outcome.connections), (200, 1));
+    let node = Node::start_with(plan());
+    let upstream_ip = node.ip(80);
+    let _dns = start_dns(&node, move |query| oversized(query, &upstream_ip, "169.254.169.254"));
     assert_eq!(connect(&node, "a.dns.test:8080"), 403);
-    node.audited_once(|line| is(line, &[("reason", "address_forbidden"), ("detail", "link_local")]));
+    node.wait_for_record(|record| has_fields(record, &[("reason", "address_forbidden"), ("detail", "link_local")]));
 }
 
 #[test]
-fn names_that_stand_for_each_other_lead_nowhere() {
-    let outcome = fails("dns_no_address", |asked, _| {
-        let to = if asked.name == "a.dns.test." { "b.dns.test." } else { "a.dns.test." };
-        packet(&asked.with(vec![alias(&asked.name, to)]))
+fn stops_at_cname_loop() {
+    let outcome = assert_dial_fails("dns_no_address", |query, _| {
+        let target = if query.name == "a.dns.test." { "b.dns.test." } else { "a.dns.test." };
+        encode(&query.response_with(vec![cname_record(&query.name, target)]))
     });
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
-    let outcome = fails("dns_no_address", |asked, _| {
-        packet(&asked.with(vec![alias("a.dns.test.", "b.dns.test."), alias("b.dns.test.", "a.dns.test.")]))
-    });
-    assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
-}
-
-#[test]
-fn a_chain_of_aliases_without_end_ends() {
-    let outcome = fails("dns_no_address", |asked, _| {
-        let next = format!("{}.dns.test.", asked.before + 1);
-        packet(&asked.with(vec![alias(&asked.name, &next)]))
+    let outcome = assert_dial_fails("dns_no_address", |query, _| {
+        encode(&query.response_with(vec![cname_record("a.dns.test.", "b.dns.test."), cname_record("b.dns.test.", "a.dns.test.")]))
     });
     assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
 }
 
 #[test]
-fn an_answer_with_a_wrong_id_is_not_believed_and_a_right_one_behind_it_is() {
-    let forged = |asked: &Asked| {
-        let mut packets = asked.addresses(60, &["169.254.169.254"]);
+fn bounds_cname_chain() {
+    let outcome = assert_dial_fails("dns_no_address", |query, _| {
+        let next = format!("{}.dns.test.", query.index + 1);
+        encode(&query.response_with(vec![cname_record(&query.name, &next)]))
+    });
+    assert!(outcome.dns.count() <= 20, "{:?}", outcome.dns.names());
+}
+
+#[test]
+fn ignores_response_with_wrong_id() {
+    let forged = |query: &DnsQuery| {
+        let mut packets = query.addresses(60, &["169.254.169.254"]);
         packets[0][1] ^= 0x55;
         packets
     };
-    let outcome = dial(move |asked, home| [forged(asked), asked.addresses(60, &[home])].concat());
-    assert_eq!((outcome.status, outcome.dialled), (200, 1));
-    fails("dns_timeout", move |asked, _| forged(asked));
+    let outcome = dial(move |query, upstream_ip| [forged(query), query.addresses(60, &[upstream_ip])].concat());
+    assert_eq!((outcome.status, outcome.connections), (200, 1));
+    assert_dial_fails("dns_timeout", move |query, _| forged(query));
 }
 
 #[test]
-fn an_answer_to_another_question_is_not_believed() {
-    fails("dns_timeout", |asked, _| {
-        let mut message = asked.with(vec![record("evil.test.", 60, "169.254.169.254".parse().expect("one"))]);
+fn ignores_response_for_other_name() {
+    assert_dial_fails("dns_timeout", |query, _| {
+        let mut message = query.response_with(vec![address_record("evil.test.", 60, "169.254.169.254".parse().expect("one"))]);
         message.queries[0].set_name(hickory_resolver::proto::rr::Name::from_ascii("evil.test.").expect("a name"));
-        packet(&message)
+        encode(&message)
     });
 }
 
 #[test]
-fn bytes_that_are_no_message_are_a_reason_and_no_hang() {
+fn fails_on_malformed_response() {
     for bytes in [&b"\0\0"[..], &[0xff; 600]] {
-        let outcome = dial(move |asked, _| {
-            let mut packet = asked.with(Vec::new()).to_vec().expect("a message")[..2].to_vec();
+        let outcome = dial(move |query, _| {
+            let mut packet = query.response_with(Vec::new()).to_vec().expect("a message")[..2].to_vec();
             packet.extend(bytes);
             vec![packet]
         });
-        assert_eq!((outcome.status, outcome.dialled), (502, 0), "{}", outcome.detail);
+        assert_eq!((outcome.status, outcome.connections), (502, 0), "{}", outcome.detail);
     }
 }

@@ -2,40 +2,40 @@
 
 use std::io::Read;
 
-use nova_testkit::{Node, Upstream, X, is, read_answer};
+use nova_testkit::{Node, Upstream, POD_X, has_fields, read_response};
 
-use super::support::{came, connect, ended, plan, socks_with, status};
+use super::support::{assert_accepted, connect, is_egress_request, plan, socks_request, read_status};
 
-fn plain(node: &Node) -> Upstream {
+fn start_http_upstream(node: &Node) -> Upstream {
     Upstream::http(&format!("{}:8080", node.ip(80)))
 }
 
 #[test]
-fn two_hosts_are_malformed_on_every_way_out() {
-    let node = Node::with(plan());
-    let upstream = plain(&node);
+fn rejects_duplicate_host_header() {
+    let node = Node::start_with(plan());
+    let upstream = start_http_upstream(&node);
     for request in [
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n",
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nhost: other.test\r\n\r\n",
         "CONNECT plain.test:8080 HTTP/1.1\r\nHost: plain.test:8080\r\nHost: other.test\r\n\r\n",
     ] {
-        let mut link = node.proxy(X);
+        let mut link = node.connect_proxy(POD_X);
         link.send(request);
-        assert_eq!(status(&mut link), 400, "{request:?}");
+        assert_eq!(read_status(&mut link), 400, "{request:?}");
         link.wait_closed();
     }
-    let mut link = node.proxy(X);
+    let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(status(&mut link), 200);
+    assert_eq!(read_status(&mut link), 200);
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(status(&mut link), 400, "inside a tunnel");
-    assert_eq!(upstream.seen().len(), 0);
+    assert_eq!(read_status(&mut link), 400, "inside a tunnel");
+    assert_eq!(upstream.received().len(), 0);
 }
 
 #[test]
-fn a_port_has_one_spelling_and_a_rule_of_its_own() {
-    let node = Node::with(plan());
-    let upstream = plain(&node);
+fn requires_canonical_granted_port() {
+    let node = Node::start_with(plan());
+    let upstream = start_http_upstream(&node);
     for port in
         ["0", "65536", "99999", "+8080", "08080", "-1", "8080x", " 8080", "8080 ", "", "0x1f90", "8080:8080", "\u{661}"]
     {
@@ -46,32 +46,32 @@ fn a_port_has_one_spelling_and_a_rule_of_its_own() {
         assert_eq!(connect(&node, &format!("plain.test:{port}")), 403, "{port}");
     }
     // SOCKS has numbers only.
-    assert_eq!(socks_with(&node, b"\x05\x01\x00\x03\x0aplain.test\x00\x00"), Some(1));
-    assert_eq!(socks_with(&node, b"\x05\x01\x00\x03\x0aplain.test\x1f\x91"), Some(2));
+    assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x00\x00"), Some(1));
+    assert_eq!(socks_request(&node, b"\x05\x01\x00\x03\x0aplain.test\x1f\x91"), Some(2));
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
-fn a_connect_with_a_body_opens_no_tunnel_that_starts_somewhere_within_it() {
-    let node = Node::with(plan());
-    let upstream = plain(&node);
+fn rejects_connect_with_body() {
+    let node = Node::start_with(plan());
+    let upstream = start_http_upstream(&node);
     for framing in [
         "Content-Length: 4\r\n",
         "Transfer-Encoding: chunked\r\n",
         "Content-Length: 4\r\nTransfer-Encoding: chunked\r\n",
     ] {
-        let mut link = node.proxy(X);
+        let mut link = node.connect_proxy(POD_X);
         link.send(format!("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n{framing}\r\nabcd"));
-        assert_eq!(status(&mut link), 400, "{framing:?}");
+        assert_eq!(read_status(&mut link), 400, "{framing:?}");
         link.wait_closed();
     }
     assert_eq!(upstream.accepted(), 0);
-    node.audited(3, |line| ended(line) && is(line, &[("reason", "malformed")]));
+    node.wait_for_records(3, |record| is_egress_request(record) && has_fields(record, &[("reason", "malformed")]));
 }
 
 #[test]
-fn socks_is_version_5_connect_without_a_method_and_nothing_else() {
-    let node = Node::with(plan());
+fn accepts_only_socks5_connect_without_auth() {
+    let node = Node::start_with(plan());
     for (request, reply) in [
         (&b"\x05\x02\x00\x03\x08tcp.test\x15\x38"[..], Some(7)),
         (b"\x05\x03\x00\x03\x08tcp.test\x15\x38", Some(7)),
@@ -82,34 +82,34 @@ fn socks_is_version_5_connect_without_a_method_and_nothing_else() {
         (b"\x05\x01\x00\x01\x7f\x00\x00\x01\x00\x50", Some(2)),
         (b"\x05\x01\x00\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\x00\x50", Some(2)),
     ] {
-        assert_eq!(socks_with(&node, request), reply, "{request:?}");
+        assert_eq!(socks_request(&node, request), reply, "{request:?}");
     }
     // Only methods that we have not.
     for greeting in [&b"\x05\x01\x02"[..], b"\x05\x00", b"\x05\x02\x01\x02"] {
-        let mut link = node.proxy(X);
+        let mut link = node.connect_proxy(POD_X);
         link.send(greeting);
-        let mut choice = [0; 2];
-        link.read_exact(&mut choice).expect("a choice");
-        assert_eq!(choice, [5, 0xff], "{greeting:?}");
+        let mut method_reply = [0; 2];
+        link.read_exact(&mut method_reply).expect("a choice");
+        assert_eq!(method_reply, [5, 0xff], "{greeting:?}");
         link.wait_closed();
     }
     // What follows a request at once is the tunnel's.
-    let upstream = super::support::echo(&format!("{}:5432", node.ip(80)));
-    let mut link = node.proxy(X);
+    let upstream = super::support::start_echo(&format!("{}:5432", node.ip(80)));
+    let mut link = node.connect_proxy(POD_X);
     link.send(b"\x05\x01\x00\x05\x01\x00\x03\x08tcp.test\x15\x38trailing");
-    let mut all = [0; 2 + 10 + 8];
-    link.read_exact(&mut all).expect("an echo");
-    assert_eq!(&all[12..], b"trailing");
-    came(&upstream, 1);
+    let mut received = [0; 2 + 10 + 8];
+    link.read_exact(&mut received).expect("an echo");
+    assert_eq!(&received[12..], b"trailing");
+    assert_accepted(&upstream, 1);
 }
 
 #[test]
-fn authority_and_host_of_a_request_must_be_one_inside_a_tunnel_too() {
-    let node = Node::with(plan());
-    let upstream = plain(&node);
-    let mut link = node.proxy(X);
+fn rejects_authority_mismatch_in_tunnel() {
+    let node = Node::start_with(plan());
+    let upstream = start_http_upstream(&node);
+    let mut link = node.connect_proxy(POD_X);
     link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(status(&mut link), 200);
+    assert_eq!(read_status(&mut link), 200);
     for request in [
         "GET / HTTP/1.1\r\nHost: other.test\r\n\r\n",
         "GET http://other.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n",
@@ -117,9 +117,9 @@ fn authority_and_host_of_a_request_must_be_one_inside_a_tunnel_too() {
         "GET / HTTP/1.1\r\nHost: plain.test:8081\r\n\r\n",
     ] {
         link.send(request);
-        assert_eq!(read_answer(&mut link).expect("an answer").status, 400, "{request:?}");
+        assert_eq!(read_response(&mut link).expect("an answer").status, 400, "{request:?}");
     }
     link.send("GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_answer(&mut link).expect("an answer").status, 200);
-    assert_eq!(upstream.seen().len(), 1);
+    assert_eq!(read_response(&mut link).expect("an answer").status, 200);
+    assert_eq!(upstream.received().len(), 1);
 }

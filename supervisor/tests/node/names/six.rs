@@ -1,19 +1,19 @@
 //! IPv6 addresses and names that have no other, on every way out.
 
 use hickory_resolver::proto::rr::RecordType;
-use nova_testkit::unshared::inside_with_loopback;
-use nova_testkit::{Node, Plan, RULES, Upstream, is, until};
+use nova_testkit::unshared::enter_netns_with_loopback;
+use nova_testkit::{Node, NodeOptions, RULES, Upstream, has_fields, wait_until};
 
-use super::namespace::dual;
-use super::support::{came, connect, dns_of, ended, get, plan, socks, socks_with};
+use super::namespace::dual_stack_node;
+use super::support::{assert_accepted, connect, start_dns, is_egress_request, get, plan, socks_connect, socks_request};
 
 /// Addresses that a rule names. One of addresses that hide others, as NAT64's, does not compile while it holds a forbidden one.
-const RULES_BY_ADDRESS: &str = "
+const CIDR_RULES: &str = "
   - {id: six, tenant: t, from: {workload: x}, to: {cidr: 'fd00:64::/64', port: 8080}}
   - {id: four, tenant: t, from: {workload: x}, to: {cidr: 'NET.80/32', port: 8080}}
 ";
 /// Addresses that hide another one, which is forbidden, and why.
-const HIDING: [(&str, &str); 9] = [
+const EMBEDDED_FORBIDDEN: [(&str, &str); 9] = [
     ("::ffff:a9fe:a9fe", "link_local"),
     ("::a9fe:a9fe", "link_local"),
     ("64:ff9b::a9fe:a9fe", "link_local"),
@@ -30,46 +30,46 @@ fn octets(address: &str) -> [u8; 16] {
 }
 
 /// The reply to SOCKS5 CONNECT with an IPv6 address.
-fn socks_six(node: &Node, address: &str) -> Option<u8> {
-    socks_with(node, &[&[5, 1, 0, 4][..], &octets(address), &8080_u16.to_be_bytes()].concat())
+fn socks_connect_v6(node: &Node, address: &str) -> Option<u8> {
+    socks_request(node, &[&[5, 1, 0, 4][..], &octets(address), &8080_u16.to_be_bytes()].concat())
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_out_or_resolved() {
-    if !inside_with_loopback(
-        &an_ipv6_address_that_hides_a_forbidden_one_is_refused_on_every_way_written_out_or_resolved,
+fn denies_embedded_forbidden_addresses() {
+    if !enter_netns_with_loopback(
+        &denies_embedded_forbidden_addresses,
     ) {
         return;
     }
-    let node = dual(&[], "");
-    let _dns = dns_of(&node, |asked| {
-        let number = asked.name.trim_start_matches('n').split('.').next();
-        let at: usize = number.and_then(|number| number.parse().ok()).expect("a number");
-        if asked.kind == RecordType::AAAA { asked.addresses(60, &[HIDING[at].0]) } else { asked.addresses(60, &[]) }
+    let node = dual_stack_node(&[], "");
+    let _dns = start_dns(&node, |query| {
+        let number = query.name.trim_start_matches('n').split('.').next();
+        let index: usize = number.and_then(|number| number.parse().ok()).expect("a number");
+        if query.kind == RecordType::AAAA { query.addresses(60, &[EMBEDDED_FORBIDDEN[index].0]) } else { query.addresses(60, &[]) }
     });
-    for (number, (address, why)) in HIDING.into_iter().enumerate() {
+    for (number, (address, detail)) in EMBEDDED_FORBIDDEN.into_iter().enumerate() {
         let name = format!("n{number}.dns.test");
         assert_eq!(connect(&node, &format!("{name}:8080")), 403, "CONNECT {address}");
         assert_eq!(get(&node, &format!("http://{name}:8080/")).status, 403, "GET {address}");
-        assert_eq!(socks(&node, name.as_bytes(), 8080), Some(2), "SOCKS {address}");
-        let lines = node.audited(3, |line| ended(line) && is(line, &[("dest_host", &name)]));
-        assert!(lines.iter().all(|line| is(line, &[("reason", "address_forbidden"), ("detail", why)])), "{lines:#?}");
+        assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(2), "SOCKS {address}");
+        let records = node.wait_for_records(3, |record| is_egress_request(record) && has_fields(record, &[("dest_host", &name)]));
+        assert!(records.iter().all(|record| has_fields(record, &[("reason", "address_forbidden"), ("detail", detail)])), "{records:#?}");
         // Written out it has no rule, on any way.
         assert_eq!(connect(&node, &format!("[{address}]:8080")), 403, "CONNECT {address}");
         assert_eq!(get(&node, &format!("http://[{address}]:8080/")).status, 403, "GET {address}");
-        assert_eq!(socks_six(&node, address), Some(2), "SOCKS {address}");
+        assert_eq!(socks_connect_v6(&node, address), Some(2), "SOCKS {address}");
     }
-    node.audited(3 * HIDING.len(), |line| ended(line) && is(line, &[("reason", "no_grant")]));
+    node.wait_for_records(3 * EMBEDDED_FORBIDDEN.len(), |record| is_egress_request(record) && has_fields(record, &[("reason", "no_grant")]));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling() {
-    if !inside_with_loopback(&a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_every_spelling) {
+fn normalizes_granted_ipv6_literal() {
+    if !enter_netns_with_loopback(&normalizes_granted_ipv6_literal) {
         return;
     }
-    let node = dual(&[], RULES_BY_ADDRESS);
+    let node = dual_stack_node(&[], CIDR_RULES);
     let v4 = Upstream::http(&format!("{}:8080", node.ip(80)));
     let v6 = Upstream::http("[fd00:64::80]:8080");
     // Refusals first: no brackets, a zone, another port, and what is too short.
@@ -85,38 +85,38 @@ fn a_granted_ipv6_address_is_dialled_from_the_workloads_own_on_every_way_in_ever
         assert_eq!(get(&node, &format!("http://{authority}/")).status, status, "{authority}");
     }
     let spellings = ["fd00:64::80", "FD00:64:0:0:0:0:0:80", "fd00:0064::0080", "fd00:64::0.0.0.128"];
-    for (count, spelling) in spellings.iter().enumerate() {
+    for (index, spelling) in spellings.iter().enumerate() {
         assert_eq!(connect(&node, &format!("[{spelling}]:8080")), 200, "CONNECT {spelling}");
-        let answer = get(&node, &format!("http://[{spelling}]:8080/a"));
-        assert_eq!((answer.status, answer.text().as_str()), (200, "GET /a HTTP/1.1"), "{spelling}");
-        assert_eq!(socks_six(&node, spelling), Some(0), "SOCKS {spelling}");
-        assert_eq!(socks(&node, spelling.as_bytes(), 8080), Some(0), "SOCKS by name {spelling}");
-        assert!(v6.seen()[count].to_ascii_lowercase().contains("host: [fd00:64::80]:8080\r\n"), "{:?}", v6.seen());
+        let response = get(&node, &format!("http://[{spelling}]:8080/a"));
+        assert_eq!((response.status, response.text().as_str()), (200, "GET /a HTTP/1.1"), "{spelling}");
+        assert_eq!(socks_connect_v6(&node, spelling), Some(0), "SOCKS {spelling}");
+        assert_eq!(socks_connect(&node, spelling.as_bytes(), 8080), Some(0), "SOCKS by name {spelling}");
+        assert!(v6.received()[index].to_ascii_lowercase().contains("host: [fd00:64::80]:8080\r\n"), "{:?}", v6.received());
     }
-    let lines = node.audited(4, |line| is(line, &[("kind", "request"), ("rule", "six"), ("method", "GET")]));
-    assert!(lines.iter().all(|line| is(line, &[("dest_host", "fd00:64::80"), ("dest_addr", "[fd00:64::80]:8080")])));
-    node.audited(12, |line| is(line, &[("kind", "open"), ("rule", "six"), ("dest_host", "fd00:64::80")]));
+    let records = node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("rule", "six"), ("method", "GET")]));
+    assert!(records.iter().all(|record| has_fields(record, &[("dest_host", "fd00:64::80"), ("dest_addr", "[fd00:64::80]:8080")])));
+    node.wait_for_records(12, |record| has_fields(record, &[("kind", "open"), ("rule", "six"), ("dest_host", "fd00:64::80")]));
     assert!(v6.peers.lock().expect("no panic").iter().all(|peer| peer == "fd00:64::11"));
     // A mapped address is the IPv4 address: its rule, and the workload's IPv4 address.
     assert_eq!(v4.accepted(), 0);
-    let home = node.ip(80);
-    assert_eq!(connect(&node, &format!("[::ffff:{home}]:8080")), 200);
-    assert_eq!(socks_six(&node, &format!("::ffff:{home}")), Some(0));
-    came(&v4, 2);
-    node.audited(2, |line| is(line, &[("kind", "open"), ("rule", "four"), ("dest_host", &home)]));
+    let upstream_ip = node.ip(80);
+    assert_eq!(connect(&node, &format!("[::ffff:{upstream_ip}]:8080")), 200);
+    assert_eq!(socks_connect_v6(&node, &format!("::ffff:{upstream_ip}")), Some(0));
+    assert_accepted(&v4, 2);
+    node.wait_for_records(2, |record| has_fields(record, &[("kind", "open"), ("rule", "four"), ("dest_host", &upstream_ip)]));
     assert!(v4.peers.lock().expect("no panic").iter().all(|peer| *peer == node.ip(11)));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
-fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other() {
-    if !inside_with_loopback(&a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other) {
+fn ipv6_only_name_needs_ipv6_source() {
+    if !enter_netns_with_loopback(&ipv6_only_name_needs_ipv6_source) {
         return;
     }
-    let node = dual(&[("fixed.dns.test", "fd00:64::80")], "");
-    let _dns = dns_of(&node, |asked| match asked.kind {
-        RecordType::AAAA => asked.addresses(60, &["fd00:64::80"]),
-        _ => asked.addresses(60, &[]),
+    let node = dual_stack_node(&[("fixed.dns.test", "fd00:64::80")], "");
+    let _dns = start_dns(&node, |query| match query.kind {
+        RecordType::AAAA => query.addresses(60, &["fd00:64::80"]),
+        _ => query.addresses(60, &[]),
     });
     let v6 = Upstream::http("[fd00:64::80]:8080");
     for name in ["six.dns.test", "fixed.dns.test"] {
@@ -124,24 +124,24 @@ fn a_name_with_ipv6_alone_is_reached_by_a_workload_that_has_it_and_by_no_other()
     }
     // b has an IPv4 address alone.
     for name in ["six.dns.test", "fixed.dns.test"] {
-        let (status, _) = super::support::connect_as(&node, nova_testkit::B, &format!("{name}:8080"));
+        let (status, _) = super::support::connect_as(&node, nova_testkit::POD_B, &format!("{name}:8080"));
         assert_eq!(status, 502, "{name}");
-        let line = node.audited_once(|line| {
-            ended(line) && is(line, &[("workload", "b"), ("dest_host", name)])
-                || is(line, &[("workload", "b"), ("dest_host", name), ("kind", "request")])
+        let record = node.wait_for_record(|record| {
+            is_egress_request(record) && has_fields(record, &[("workload", "b"), ("dest_host", name)])
+                || has_fields(record, &[("workload", "b"), ("dest_host", name), ("kind", "request")])
         });
-        assert!(is(&line, &[("reason", "resolve_failed"), ("detail", "dns_no_address")]), "{line}");
+        assert!(has_fields(&record, &[("reason", "resolve_failed"), ("detail", "dns_no_address")]), "{record}");
     }
-    came(&v6, 2);
+    assert_accepted(&v6, 2);
 }
 
 #[test]
-fn an_ipv6_address_is_no_destination_of_a_workload_without_one() {
+fn ipv6_literal_needs_ipv6_source() {
     let rules =
         format!("{RULES}  - {{id: six, tenant: t, from: {{workload: x}}, to: {{cidr: 'fd00:64::/64', port: 8080}}}}\n");
-    let node = Node::with(Plan { rules, ..plan() });
+    let node = Node::start_with(NodeOptions { rules, ..plan() });
     assert_eq!(connect(&node, "[fd00:64::80]:8080"), 502);
-    assert_eq!(socks_six(&node, "fd00:64::80"), Some(4), "unreachable");
-    until("both are recorded", || node.audit().iter().filter(|line| ended(line)).count() == 2);
-    node.audited(2, |line| is(line, &[("reason", "resolve_failed"), ("detail", "dns_no_address")]));
+    assert_eq!(socks_connect_v6(&node, "fd00:64::80"), Some(4), "unreachable");
+    wait_until("both are recorded", || node.audit_records().iter().filter(|record| is_egress_request(record)).count() == 2);
+    node.wait_for_records(2, |record| has_fields(record, &[("reason", "resolve_failed"), ("detail", "dns_no_address")]));
 }

@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use nova_testkit::{Answer, Link, Node, Plan, RULES, Upstream, X, is, read_answer, until};
+use nova_testkit::{HttpResponse, GuestStream, Node, NodeOptions, RULES, Upstream, POD_X, has_fields, read_response, wait_until};
 use serde_json::Value;
 
-use super::dns::{Asked, Dns};
+use super::dns::{DnsQuery, DnsServer};
 
 /// Opaque tunnels to everything below `dns.test`, wherever on this machine it is.
-pub(crate) const WILDCARD: &str = "
+pub(crate) const WILDCARD_RULES: &str = "
   - id: x-to-wildcard
     tenant: t
     from: {workload: x}
@@ -21,21 +21,21 @@ pub(crate) const WILDCARD: &str = "
 ";
 
 /// Lookups fail only for what the server says, however busy the machine is.
-pub(crate) fn plan() -> Plan {
-    Plan {
-        rules: format!("{RULES}{WILDCARD}"),
+pub(crate) fn plan() -> NodeOptions {
+    NodeOptions {
+        rules: format!("{RULES}{WILDCARD_RULES}"),
         resolver: "servers = [\"NET.53:5353\"]\ntimeout = \"60s\"",
-        ..Plan::default()
+        ..NodeOptions::default()
     }
 }
 
 /// The server that the node asks.
-pub(crate) fn dns_of(node: &Node, answer: impl Fn(&Asked) -> Vec<Vec<u8>> + Send + Sync + 'static) -> Dns {
-    Dns::start(&format!("{}:5353", node.ip(53)), answer)
+pub(crate) fn start_dns(node: &Node, handler: impl Fn(&DnsQuery) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DnsServer {
+    DnsServer::start(&format!("{}:5353", node.ip(53)), handler)
 }
 
 /// Sends back what comes.
-pub(crate) fn echo(address: &str) -> Upstream {
+pub(crate) fn start_echo(address: &str) -> Upstream {
     Upstream::start(address, |mut stream| {
         let mut buffer = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buffer) {
@@ -48,45 +48,45 @@ pub(crate) fn echo(address: &str) -> Upstream {
 }
 
 /// Waits until `count` connections have come; more fail the test.
-pub(crate) fn came(upstream: &Upstream, count: usize) {
-    until(&format!("{count} connections have come"), || upstream.accepted() >= count);
+pub(crate) fn assert_accepted(upstream: &Upstream, count: usize) {
+    wait_until(&format!("{count} connections have come"), || upstream.accepted() >= count);
     assert_eq!(upstream.accepted(), count);
 }
 
 /// The answer to a CONNECT by `pod`; 200 stands for a tunnel.
-pub(crate) fn connect_as(node: &Node, pod: &str, authority: &str) -> (u16, Link) {
-    let mut link = node.proxy(pod);
+pub(crate) fn connect_as(node: &Node, pod: &str, authority: &str) -> (u16, GuestStream) {
+    let mut link = node.connect_proxy(pod);
     link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: x\r\n\r\n"));
-    let status = status(&mut link);
+    let status = read_status(&mut link);
     (status, link)
 }
 
 pub(crate) fn connect(node: &Node, authority: &str) -> u16 {
-    connect_as(node, X, authority).0
+    connect_as(node, POD_X, authority).0
 }
 
 /// The status of the next answer; of a refusal its body is read as well.
-pub(crate) fn status(link: &mut Link) -> u16 {
+pub(crate) fn read_status(link: &mut GuestStream) -> u16 {
     let head = nova_testkit::read_head(link).expect("an answer");
     head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status")
 }
 
-pub(crate) fn get(node: &Node, url: &str) -> Answer {
-    let mut link = node.proxy(X);
+pub(crate) fn get(node: &Node, url: &str) -> HttpResponse {
+    let mut link = node.connect_proxy(POD_X);
     link.send(format!("GET {url} HTTP/1.1\r\nHost: x\r\n\r\n"));
-    read_answer(&mut link).expect("an answer")
+    read_response(&mut link).expect("an answer")
 }
 
 /// SOCKS5 CONNECT to a name; the reply code, `None` when the connection ends without one.
-pub(crate) fn socks(node: &Node, host: &[u8], port: u16) -> Option<u8> {
+pub(crate) fn socks_connect(node: &Node, host: &[u8], port: u16) -> Option<u8> {
     let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).expect("short")];
     request.extend(host);
     request.extend(port.to_be_bytes());
-    socks_with(node, &request)
+    socks_request(node, &request)
 }
 
-pub(crate) fn socks_with(node: &Node, request: &[u8]) -> Option<u8> {
-    let mut link = node.proxy(X);
+pub(crate) fn socks_request(node: &Node, request: &[u8]) -> Option<u8> {
+    let mut link = node.connect_proxy(POD_X);
     link.send([5, 1, 0]);
     link.read_exact(&mut [0; 2]).expect("a choice");
     link.send(request);
@@ -95,6 +95,6 @@ pub(crate) fn socks_with(node: &Node, request: &[u8]) -> Option<u8> {
 }
 
 /// The line of a request by x that was refused or failed.
-pub(crate) fn ended(line: &Value) -> bool {
-    is(line, &[("direction", "egress"), ("kind", "request")])
+pub(crate) fn is_egress_request(record: &Value) -> bool {
+    has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }

@@ -1,87 +1,87 @@
 //! What an operator of SPIRE does takes effect for whom it is about, and for nobody else.
 
 use nova_testkit::spire::Spire;
-use nova_testkit::{A, Node, Plan, X, is, rows, until};
+use nova_testkit::{POD_A, Node, NodeOptions, POD_X, has_fields, rows, wait_until};
 use serde_json::json;
 
-use super::support::{DOMAIN, LONG, ask, call, call_from, connect, plan, stand, wait_cut};
+use super::support::{TRUST_DOMAIN, LONG_TTL, get_status, call, call_from, connect, plan, start_with_spire, wait_closed};
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn a_deleted_entry_ends_one_workload_and_no_other() {
-    let (spire, node) = stand(LONG);
-    let x = spire.caller("/t/t/w/x");
+fn deleted_entry_stops_only_its_workload() {
+    let (spire, node) = start_with_spire(LONG_TTL);
+    let x = spire.client_config("/t/t/w/x");
     let mut neighbour = connect(&node, &x, 31).expect("connected");
-    let mut open = connect(&node, &x, 21).expect("connected");
-    assert_eq!(ask(&mut open).expect("answered"), 200);
-    assert_eq!(call_from(&node, A, "b").expect("answered"), 200);
+    let mut established = connect(&node, &x, 21).expect("connected");
+    assert_eq!(get_status(&mut established).expect("answered"), 200);
+    assert_eq!(call_from(&node, POD_A, "b").expect("answered"), 200);
 
-    spire.delete("service-a");
-    wait_cut(&mut open);
-    until("handshakes with it fail", || call(&node, &x, 21).is_err());
-    until("its calls to workloads stop", || !call_from(&node, A, "b").is_ok_and(|status| status == 200));
-    assert_eq!(ask(&mut neighbour).expect("the neighbour's connection stays"), 200);
+    spire.delete_entry("service-a");
+    wait_closed(&mut established);
+    wait_until("handshakes with it fail", || call(&node, &x, 21).is_err());
+    wait_until("its calls to workloads stop", || !call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
+    assert_eq!(get_status(&mut neighbour).expect("the neighbour's connection stays"), 200);
     assert_eq!(call(&node, &x, 31).expect("the neighbour serves on"), 200);
-    assert_eq!(call_from(&node, X, "b").expect("and is called"), 200);
+    assert_eq!(call_from(&node, POD_X, "b").expect("and is called"), 200);
     assert!(call(&node, &x, 21).is_err(), "it does not come back by itself");
 
-    spire.workload("service-a", A, LONG);
-    until("it serves again", || call(&node, &x, 21).is_ok_and(|status| status == 200));
-    until("it calls again", || call_from(&node, A, "b").is_ok_and(|status| status == 200));
-    assert_eq!(ask(&mut neighbour).expect("still the same connection"), 200);
+    spire.workload("service-a", POD_A, LONG_TTL);
+    wait_until("it serves again", || call(&node, &x, 21).is_ok_and(|status| status == 200));
+    wait_until("it calls again", || call_from(&node, POD_A, "b").is_ok_and(|status| status == 200));
+    assert_eq!(get_status(&mut neighbour).expect("still the same connection"), 200);
 }
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn a_federated_domain_comes_and_goes() {
-    let partner = Spire::server("partner.test");
-    let spire = Spire::start(DOMAIN);
-    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_testkit::B)] {
-        spire.workload(workload, pod, LONG);
+fn tracks_federation_changes() {
+    let partner = Spire::start_server_only("partner.test");
+    let spire = Spire::start(TRUST_DOMAIN);
+    for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
+        spire.workload(workload, pod, LONG_TTL);
     }
-    let by_domain = json!({
+    let federation_patch = json!({
         "external_cas": {"partner-ca": {"name": "partner-test", "pem_file": null, "federated": true}},
         "rules": {"partner-to-a": {"from": {"external_ca": "partner-test", "uri": "spiffe://partner.test/*"}}},
     });
     let plan = plan(&spire);
-    let node = Node::with(Plan { rules: rows::edit(&plan.rules, by_domain), ..plan });
-    let (x, billing) = (spire.caller("/t/t/w/x"), partner.caller("/billing"));
-    let mut own = connect(&node, &x, 21).expect("connected");
+    let node = Node::start_with(NodeOptions { rules: rows::edit(&plan.rules, federation_patch), ..plan });
+    let (x, billing) = (spire.client_config("/t/t/w/x"), partner.client_config("/billing"));
+    let mut same_domain = connect(&node, &x, 21).expect("connected");
     assert!(call(&node, &billing, 21).is_err(), "nobody knows its domain yet");
 
-    spire.federate(&partner, "service-a", A, LONG);
-    until("its callers are let in", || call(&node, &billing, 21).is_ok_and(|status| status == 200));
-    let mut open = connect(&node, &billing, 21).expect("connected");
-    assert_eq!(ask(&mut open).expect("answered"), 200);
+    spire.federate(&partner, "service-a", POD_A, LONG_TTL);
+    wait_until("its callers are let in", || call(&node, &billing, 21).is_ok_and(|status| status == 200));
+    let mut established = connect(&node, &billing, 21).expect("connected");
+    assert_eq!(get_status(&mut established).expect("answered"), 200);
 
-    spire.withdraw(&partner);
-    wait_cut(&mut open);
+    spire.unfederate(&partner);
+    wait_closed(&mut established);
     assert!(call(&node, &billing, 21).is_err(), "refused again");
-    assert_eq!(ask(&mut own).expect("callers of the own domain stay"), 200);
-    let line = node
-        .audited_once(|line| is(line, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")]));
-    assert!(is(&line, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]), "{line}");
+    assert_eq!(get_status(&mut same_domain).expect("callers of the own domain stay"), 200);
+    let record = node
+        .wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")]));
+    assert!(has_fields(&record, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]), "{record}");
 }
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn a_caller_with_a_jwt_svid_is_known_by_the_keys_that_the_agent_sends() {
-    let spire = Spire::start(DOMAIN);
-    for (workload, pod) in [("x", X), ("service-a", A), ("b", nova_testkit::B)] {
-        spire.workload(workload, pod, LONG);
+fn verifies_jwt_svid_with_agent_keys() {
+    let spire = Spire::start(TRUST_DOMAIN);
+    for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
+        spire.workload(workload, pod, LONG_TTL);
     }
-    let by_token = "
+    let jwt_rule = "
   - {id: tokens, tenant: t, from: {jwt: {issuer: 'spiffe://nova.test', subject: 'spiffe://nova.test/t/t/w/x'}}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
     let plan = plan(&spire).with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http}");
-    let node = Node::with(Plan { rules: format!("{}{}", plan.rules, by_token.trim_start_matches('\n')), ..plan });
-    let ask = |token: &str| {
+    let node = Node::start_with(NodeOptions { rules: format!("{}{}", plan.rules, jwt_rule.trim_start_matches('\n')), ..plan });
+    let status_with_token = |token: &str| {
         let request = format!("GET /v1/x HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\r\n");
-        node.call(None, 9443).map(|mut tls| tls.ask(request).status)
+        node.connect_mtls(None, 9443).map(|mut tls| tls.round_trip(request).status)
     };
-    let token = |path| spire.token_of(path, "spiffe://nova.test/t/t/w/service-a");
-    let good = token("/t/t/w/x");
-    until("the keys are there", || ask(&good).is_ok_and(|status| status == 200));
-    assert_eq!(ask(&token("/t/t/w/b")).expect("answered"), 403, "another workload");
-    assert_eq!(ask(&spire.token_of("/t/t/w/x", "somebody-else")).expect("answered"), 401, "not for us");
+    let mint_token = |path| spire.mint_jwt(path, "spiffe://nova.test/t/t/w/service-a");
+    let valid_token = mint_token("/t/t/w/x");
+    wait_until("the keys are there", || status_with_token(&valid_token).is_ok_and(|status| status == 200));
+    assert_eq!(status_with_token(&mint_token("/t/t/w/b")).expect("answered"), 403, "another workload");
+    assert_eq!(status_with_token(&spire.mint_jwt("/t/t/w/x", "somebody-else")).expect("answered"), 401, "not for us");
 }

@@ -3,57 +3,57 @@
 use std::time::{Duration, SystemTime};
 
 use nova_supervisor::identity::not_after;
-use nova_testkit::{until, until_within};
+use nova_testkit::{wait_until, wait_until_within};
 
-use super::support::{LONG, SHORT, ask, call, connect, stand};
+use super::support::{LONG_TTL, SHORT_TTL, get_status, call, connect, start_with_spire};
 
 /// Whoever found nobody there pauses longer each time: SPIRE's agent and the supervisor.
-const AGAIN: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn an_agent_that_restarts_drops_no_connection() {
-    let (mut spire, node) = stand(LONG);
-    let x = spire.caller("/t/t/w/x");
-    let mut open = connect(&node, &x, 21).expect("connected");
-    let before = open.server_certificate();
-    assert_eq!(ask(&mut open).expect("answered"), 200);
+fn keeps_connections_across_agent_restart() {
+    let (mut spire, node) = start_with_spire(LONG_TTL);
+    let x = spire.client_config("/t/t/w/x");
+    let mut established = connect(&node, &x, 21).expect("connected");
+    let old_certificate = established.server_certificate();
+    assert_eq!(get_status(&mut established).expect("answered"), 200);
     spire.kill_agent();
-    assert_eq!(ask(&mut open).expect("the connection stays"), 200);
+    assert_eq!(get_status(&mut established).expect("the connection stays"), 200);
     assert_eq!(call(&node, &x, 21).expect("the SVID is good for an hour"), 200);
     spire.start_agent();
     // It has forgotten the keys, so everybody gets new ones.
-    until_within(AGAIN, "its SVIDs are taken again", || {
-        assert_eq!(ask(&mut open).expect("the connection stays"), 200);
-        connect(&node, &x, 21).expect("nobody is refused meanwhile").server_certificate() != before
+    wait_until_within(RECOVERY_TIMEOUT, "its SVIDs are taken again", || {
+        assert_eq!(get_status(&mut established).expect("the connection stays"), 200);
+        connect(&node, &x, 21).expect("nobody is refused meanwhile").server_certificate() != old_certificate
     });
-    assert_eq!(ask(&mut open).expect("the connection stays"), 200);
+    assert_eq!(get_status(&mut established).expect("the connection stays"), 200);
 }
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn a_server_that_is_away_longer_than_a_rotation() {
-    let (mut spire, node) = stand(SHORT);
-    let x = spire.caller("/t/t/w/x");
+fn recovers_after_svid_expires_in_outage() {
+    let (mut spire, node) = start_with_spire(SHORT_TTL);
+    let x = spire.client_config("/t/t/w/x");
     spire.stop_server();
     // What was on its way when the server ended may still come, so the end is looked at each time.
-    let mut end = SystemTime::now() + Duration::from_secs(3600);
-    until_within(AGAIN, "nobody believes its SVID any more", || {
-        match connect(&node, &x, 21).and_then(|mut tls| Ok((ask(&mut tls)?, tls.server_certificate()))) {
+    let mut expiry = SystemTime::now() + Duration::from_secs(3600);
+    wait_until_within(RECOVERY_TIMEOUT, "nobody believes its SVID any more", || {
+        match connect(&node, &x, 21).and_then(|mut tls| Ok((get_status(&mut tls)?, tls.server_certificate()))) {
             Ok((status, certificate)) => {
                 assert_eq!(status, 200);
-                end = not_after(&certificate).expect("an end");
+                expiry = not_after(&certificate).expect("an end");
                 false
             }
             Err(error) => {
-                assert!(SystemTime::now() >= end, "it serves to the end of its SVID: {error}");
+                assert!(SystemTime::now() >= expiry, "it serves to the end of its SVID: {error}");
                 true
             }
         }
     });
     let reason = || node.endpoint("service-a").expect("a row")["reason"].clone();
-    until("its endpoint says why", || reason() == "svid_expired");
+    wait_until("its endpoint says why", || reason() == "svid_expired");
     spire.start_server();
-    until_within(AGAIN, "it serves again by itself", || call(&node, &x, 21).is_ok_and(|status| status == 200));
-    until("nothing is said any more", || reason() == "");
+    wait_until_within(RECOVERY_TIMEOUT, "it serves again by itself", || call(&node, &x, 21).is_ok_and(|status| status == 200));
+    wait_until("nothing is said any more", || reason() == "");
 }

@@ -7,23 +7,23 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nova_supervisor::identity::TrustBundles;
-use nova_testkit::spire::server_of;
-use nova_testkit::{Node, Tls, X};
+use nova_testkit::spire::verify_server;
+use nova_testkit::{Node, TlsClient, POD_X};
 use rustls::ClientConfig;
 
-use super::support::{SHORT, ask, call_from, connect, stand};
+use super::support::{SHORT_TTL, get_status, call_from, connect, start_with_spire};
 
-const ROTATIONS: usize = 20;
-const REQUESTS: usize = 10_000;
+const MIN_ROTATIONS: usize = 20;
+const MIN_REQUESTS: usize = 10_000;
 /// Of a busy machine.
-const LIMIT: Duration = Duration::from_secs(600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Who is called, by address and name.
-const CALLED: [(u8, &str); 2] = [(21, "service-a"), (31, "b")];
+const CALLEES: [(u8, &str); 2] = [(21, "service-a"), (31, "b")];
 
 /// What all callers together have seen.
-struct Load<'a> {
+struct LoadState<'a> {
     node: &'a Node,
-    who: Arc<ClientConfig>,
+    client_config: Arc<ClientConfig>,
     trust: TrustBundles,
     /// What each workload has presented, in that order.
     presented: Mutex<BTreeMap<u8, Vec<Vec<u8>>>>,
@@ -31,36 +31,36 @@ struct Load<'a> {
     failures: Mutex<Vec<String>>,
     /// Connections that still served when other certificates had taken the place of theirs.
     outlived: AtomicUsize,
-    is_over: AtomicBool,
+    stop: AtomicBool,
 }
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
-fn rotation_under_load_loses_nothing() {
-    let (spire, node) = stand(SHORT);
-    let load = Load {
+fn rotates_under_load_without_failures() {
+    let (spire, node) = start_with_spire(SHORT_TTL);
+    let load = LoadState {
         node: &node,
-        who: spire.caller("/t/t/w/x"),
-        trust: spire.trust(),
+        client_config: spire.client_config("/t/t/w/x"),
+        trust: spire.trust_bundles(),
         presented: Mutex::default(),
         requests: AtomicUsize::new(0),
         failures: Mutex::default(),
         outlived: AtomicUsize::new(0),
-        is_over: AtomicBool::new(false),
+        stop: AtomicBool::new(false),
     };
     let start = Instant::now();
     std::thread::scope(|scope| {
-        for (n, workload) in CALLED {
+        for (octet, workload) in CALLEES {
             let load = &load;
-            scope.spawn(move || load.keep_connection(n, workload));
-            scope.spawn(move || load.keep_connection(n, workload));
-            scope.spawn(move || load.repeat(workload, || load.fresh(n, workload)));
-            scope.spawn(move || load.repeat(workload, || call_from(load.node, X, workload)));
+            scope.spawn(move || load.run_persistent_client(octet, workload));
+            scope.spawn(move || load.run_persistent_client(octet, workload));
+            scope.spawn(move || load.request_loop(workload, || load.request_on_new_connection(octet, workload)));
+            scope.spawn(move || load.request_loop(workload, || call_from(load.node, POD_X, workload)));
         }
-        while !load.is_done() && start.elapsed() < LIMIT {
+        while !load.is_done() && start.elapsed() < TEST_TIMEOUT {
             std::thread::sleep(Duration::from_millis(50));
         }
-        load.is_over.store(true, Ordering::SeqCst);
+        load.stop.store(true, Ordering::SeqCst);
     });
     let (rotations, requests) = (load.rotations(), load.requests.load(Ordering::SeqCst));
     let (failures, outlived) = (load.failures.lock().expect("no panic"), load.outlived.load(Ordering::SeqCst));
@@ -70,70 +70,70 @@ fn rotation_under_load_loses_nothing() {
         start.elapsed().as_secs_f64()
     );
     assert!(failures.is_empty(), "{} failed, the first: {:#?}", failures.len(), &failures[..failures.len().min(5)]);
-    assert!(rotations >= ROTATIONS && requests >= REQUESTS, "not in time");
+    assert!(rotations >= MIN_ROTATIONS && requests >= MIN_REQUESTS, "not in time");
     assert!(outlived >= 1, "no connection was kept");
 }
 
-impl Load<'_> {
+impl LoadState<'_> {
     /// One connection until the end.
-    fn keep_connection(&self, n: u8, workload: &str) {
-        let mut tls = match self.open(n, workload) {
+    fn run_persistent_client(&self, octet: u8, workload: &str) {
+        let mut tls = match self.connect_and_verify(octet, workload) {
             Ok(tls) => tls,
-            Err(error) => return self.note(format!("{workload}: {error}")),
+            Err(error) => return self.record_failure(format!("{workload}: {error}")),
         };
-        if self.repeat(workload, || ask(&mut tls)) {
+        if self.request_loop(workload, || get_status(&mut tls)) {
             let is_renewed =
-                self.presented.lock().expect("no panic")[&n].last() != Some(&tls.server_certificate().to_vec());
+                self.presented.lock().expect("no panic")[&octet].last() != Some(&tls.server_certificate().to_vec());
             self.outlived.fetch_add(usize::from(is_renewed), Ordering::SeqCst);
         }
     }
 
     /// One request on a connection of its own.
-    fn fresh(&self, n: u8, workload: &str) -> io::Result<u16> {
-        ask(&mut self.open(n, workload)?)
+    fn request_on_new_connection(&self, octet: u8, workload: &str) -> io::Result<u16> {
+        get_status(&mut self.connect_and_verify(octet, workload)?)
     }
 
     /// Connects, and notes the certificate, which must be a good one of this workload.
-    fn open(&self, n: u8, workload: &str) -> io::Result<Tls> {
-        let tls = connect(self.node, &self.who, n)?;
+    fn connect_and_verify(&self, octet: u8, workload: &str) -> io::Result<TlsClient> {
+        let tls = connect(self.node, &self.client_config, octet)?;
         let certificate = tls.server_certificate();
-        let id = server_of(&self.trust, &certificate).map_err(io::Error::other)?;
+        let id = verify_server(&self.trust, &certificate).map_err(io::Error::other)?;
         if id != format!("spiffe://nova.test/t/t/w/{workload}") {
             return Err(io::Error::other(format!("it says that it is {id}")));
         }
-        let mut all = self.presented.lock().expect("no panic");
-        let of_it = all.entry(n).or_default();
-        if !of_it.iter().any(|known| known[..] == certificate[..]) {
-            of_it.push(certificate.to_vec());
+        let mut by_callee = self.presented.lock().expect("no panic");
+        let certificates = by_callee.entry(octet).or_default();
+        if !certificates.iter().any(|known| known[..] == certificate[..]) {
+            certificates.push(certificate.to_vec());
         }
         Ok(tls)
     }
 
     /// Asks until the end. False if a request failed, which is the last one then.
-    fn repeat(&self, workload: &str, mut ask: impl FnMut() -> io::Result<u16>) -> bool {
-        while !self.is_over.load(Ordering::SeqCst) {
+    fn request_loop(&self, workload: &str, mut send: impl FnMut() -> io::Result<u16>) -> bool {
+        while !self.stop.load(Ordering::SeqCst) {
             self.requests.fetch_add(1, Ordering::SeqCst);
-            let answer = ask();
-            if !matches!(answer, Ok(200)) {
-                self.note(format!("{workload}: {answer:?}"));
+            let result = send();
+            if !matches!(result, Ok(200)) {
+                self.record_failure(format!("{workload}: {result:?}"));
                 return false;
             }
         }
         true
     }
 
-    fn note(&self, failure: String) {
+    fn record_failure(&self, failure: String) {
         self.failures.lock().expect("no panic").push(failure);
     }
 
     /// How often a workload came with another certificate than before.
     fn rotations(&self) -> usize {
-        self.presented.lock().expect("no panic").values().map(|all| all.len() - 1).sum()
+        self.presented.lock().expect("no panic").values().map(|certificates| certificates.len() - 1).sum()
     }
 
     /// Whether there is nothing to wait for.
     fn is_done(&self) -> bool {
-        let is_enough = self.rotations() >= ROTATIONS && self.requests.load(Ordering::SeqCst) >= REQUESTS;
+        let is_enough = self.rotations() >= MIN_ROTATIONS && self.requests.load(Ordering::SeqCst) >= MIN_REQUESTS;
         is_enough || !self.failures.lock().expect("no panic").is_empty()
     }
 }

@@ -1,41 +1,41 @@
 //! The gate and hyper call the same bytes a message.
 
 use bytes::Bytes;
-use nova_supervisor::protocol::framing::{Asked, Event, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{RequestKind, GateEvent, Gate, MessageLimits, RejectReason};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::server::{LONG, Server};
+use super::server::{TEST_TIMEOUT, TestServer};
 
 /// What the gate calls messages: their bodies, without chunk framing, and the refusal.
-fn messages(input: &[u8]) -> (Vec<Bytes>, Option<Refusal>) {
-    let mut gate = Gate::requests(Limits::default());
-    let (mut at, mut done) = (0, Vec::new());
+fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
+    let mut gate = Gate::requests(MessageLimits::default());
+    let (mut offset, mut bodies) = (0, Vec::new());
     let (mut raw, mut is_chunked) = (Vec::new(), false);
     loop {
-        let step = match gate.step(&input[at..]) {
+        let step = match gate.step(&input[offset..]) {
             Ok(step) => step,
-            Err(refusal) => return (done, Some(refusal)),
+            Err(rejection) => return (bodies, Some(rejection)),
         };
-        let released = &input[at..at + step.release];
-        at += step.release;
+        let released = &input[offset..offset + step.release];
+        offset += step.release;
         match step.event {
-            Event::Request(asked) => {
+            GateEvent::Request(request_kind) => {
                 raw.clear();
                 is_chunked = String::from_utf8_lossy(released).to_lowercase().contains("\r\ntransfer-encoding:");
-                assert_ne!(asked, Asked::Head, "no HEAD in the samples");
+                assert_ne!(request_kind, RequestKind::Head, "no HEAD in the samples");
             }
-            Event::End => {
+            GateEvent::End => {
                 raw.extend_from_slice(released);
-                done.push(if is_chunked { dechunk(&raw) } else { raw.clone().into() });
+                bodies.push(if is_chunked { dechunk(&raw) } else { raw.clone().into() });
                 match gate.is_held() && input.starts_with(b"CONNECT") {
                     true => gate.close(),
                     false => gate.resume(),
                 }
             }
-            Event::More if step.release > 0 => raw.extend_from_slice(released),
-            _ => return (done, None),
+            GateEvent::NeedMore if step.release > 0 => raw.extend_from_slice(released),
+            _ => return (bodies, None),
         }
     }
 }
@@ -53,7 +53,7 @@ fn dechunk(mut raw: &[u8]) -> Bytes {
     }
 }
 
-fn pieces() -> impl Strategy<Value = Vec<u8>> {
+fn mutated_requests() -> impl Strategy<Value = Vec<u8>> {
     let pool: Vec<&'static str> = vec![
         "GET /a HTTP/1.1\r\nHost: a\r\n\r\n",
         "GET http://b.test/?q HTTP/1.1\r\nhost: a\r\nAccept: */*\r\n\r\n",
@@ -68,12 +68,12 @@ fn pieces() -> impl Strategy<Value = Vec<u8>> {
     let edits = prop::collection::vec((any::<prop::sample::Index>(), 0..3u8, byte), 0..3);
     (prop::collection::vec(prop::sample::select(pool), 1..5), edits).prop_map(|(parts, edits)| {
         let mut bytes = parts.concat().into_bytes();
-        for (at, kind, byte) in edits {
-            let at = at.index(bytes.len());
+        for (position, kind, byte) in edits {
+            let position = position.index(bytes.len());
             match kind {
-                0 => bytes[at] = byte,
-                1 => bytes.insert(at, byte),
-                _ => drop(bytes.remove(at)),
+                0 => bytes[position] = byte,
+                1 => bytes.insert(position, byte),
+                _ => drop(bytes.remove(position)),
             }
         }
         bytes
@@ -81,48 +81,48 @@ fn pieces() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Sends `input` in pieces of `cut` bytes and compares what hyper's service saw with what the gate counted.
-async fn compare(input: Vec<u8>, cut: usize) -> Result<(), TestCaseError> {
-    let (expected, refusal) = messages(&input);
-    let mut server = Server::with_buffer(Limits::default(), 256);
-    let (mut from, mut to) = tokio::io::split(server.client);
+async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError> {
+    let (expected, rejection) = gate_messages(&input);
+    let mut server = TestServer::with_buffer(MessageLimits::default(), 256);
+    let (mut read_half, mut write_half) = tokio::io::split(server.client);
     let text = String::from_utf8_lossy(&input).into_owned();
     let writer = tokio::spawn(async move {
-        for piece in input.chunks(cut) {
+        for chunk in input.chunks(write_size) {
             // The server may close early, after a refusal.
-            if to.write_all(piece).await.is_err() {
+            if write_half.write_all(chunk).await.is_err() {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        to
+        write_half
     });
-    let mut got = String::new();
-    let mut part = [0; 4096];
-    while refusal.is_some() || got.matches("\r\n\r\nfine").count() < expected.len() {
-        let read = timeout(LONG, from.read(&mut part)).await;
-        let Ok(read) = read else { return Err(TestCaseError::fail(format!("stuck: {text:?} {got:?}"))) };
+    let mut output = String::new();
+    let mut buffer = [0; 4096];
+    while rejection.is_some() || output.matches("\r\n\r\nfine").count() < expected.len() {
+        let read = timeout(TEST_TIMEOUT, read_half.read(&mut buffer)).await;
+        let Ok(read) = read else { return Err(TestCaseError::fail(format!("stuck: {text:?} {output:?}"))) };
         let read = read.unwrap_or(0);
         if read == 0 {
             break;
         }
-        got.push_str(&String::from_utf8_lossy(&part[..read]));
+        output.push_str(&String::from_utf8_lossy(&buffer[..read]));
     }
-    let to = writer.await.expect("no panic");
-    server.client = from.unsplit(to);
+    let write_half = writer.await.expect("no panic");
+    server.client = read_half.unsplit(write_half);
     drop(server.client);
-    let _ = timeout(LONG, server.task).await.expect("the server ends");
-    let seen: Vec<_> = server.seen.lock().expect("no panic").iter().filter_map(|(_, _, body)| body.clone()).collect();
+    let _ = timeout(TEST_TIMEOUT, server.task).await.expect("the server ends");
+    let received: Vec<_> = server.requests.lock().expect("no panic").iter().filter_map(|(_, _, body)| body.clone()).collect();
     let closes = text.contains("HTTP/1.0") || text.to_lowercase().contains("close");
     if !closes {
-        prop_assert_eq!(&seen, &expected, "{:?} {:?}", text, got);
-        prop_assert_eq!(server.handle.refusal(), refusal, "{:?} {:?}", text, got);
+        prop_assert_eq!(&received, &expected, "{:?} {:?}", text, output);
+        prop_assert_eq!(server.handle.rejection(), rejection, "{:?} {:?}", text, output);
         // hyper hands out the connection of whoever has offered another protocol, and then waits for no room for the last answer
         // to a body that was refused.
-        if refusal.is_some() && !text.to_lowercase().contains("upgrade") {
-            prop_assert!(got.contains("HTTP/1.1 400 Bad Request\r\n"), "{:?} {:?}", text, got);
+        if rejection.is_some() && !text.to_lowercase().contains("upgrade") {
+            prop_assert!(output.contains("HTTP/1.1 400 Bad Request\r\n"), "{:?} {:?}", text, output);
         }
     }
-    prop_assert_eq!(server.handle.sent_refusal(), None);
+    prop_assert_eq!(server.handle.outbound_rejection(), None);
     Ok(())
 }
 
@@ -130,8 +130,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn hyper_and_the_gate_agree_on_every_message(input in pieces(), cut in 1..200usize) {
+    fn agrees_with_hyper_on_framing(input in mutated_requests(), write_size in 1..200usize) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        runtime.block_on(compare(input, cut))?;
+        runtime.block_on(compare(input, write_size))?;
     }
 }

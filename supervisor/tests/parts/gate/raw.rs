@@ -1,51 +1,51 @@
 //! The gate on raw bytes: what it releases, and why it stops.
 
 use http::Method;
-use nova_supervisor::protocol::framing::{Gate, Limits, Progress, Refusal};
+use nova_supervisor::protocol::framing::{Gate, MessageLimits, FeedProgress, RejectReason};
 
 /// Everything that a gate releases of `input`, and the refusal, when it comes in pieces of `cut` bytes.
-pub(crate) fn run(mut gate: Gate, input: &[u8], cut: usize) -> (Vec<u8>, usize, usize, Option<Refusal>) {
-    let (mut held, mut released) = (Vec::new(), Vec::new());
-    let (mut heads, mut ends) = (0, 0);
-    for piece in input.chunks(cut.max(1)) {
-        held.extend_from_slice(piece);
-        let Progress { release, heads: more_heads, ends: more_ends, refusal } = gate.feed(&held);
-        released.extend(held.drain(..release));
-        (heads, ends) = (heads + more_heads, ends + more_ends);
-        if refusal.is_some() {
-            return (released, heads, ends, refusal);
+pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+    let (mut buffered, mut released) = (Vec::new(), Vec::new());
+    let (mut heads, mut completed) = (0, 0);
+    for chunk in input.chunks(chunk_size.max(1)) {
+        buffered.extend_from_slice(chunk);
+        let FeedProgress { release, heads: new_heads, messages: new_messages, rejection } = gate.feed(&buffered);
+        released.extend(buffered.drain(..release));
+        (heads, completed) = (heads + new_heads, completed + new_messages);
+        if rejection.is_some() {
+            return (released, heads, completed, rejection);
         }
     }
-    (released, heads, ends, None)
+    (released, heads, completed, None)
 }
 
-pub(crate) fn requests(input: &[u8]) -> (Vec<u8>, usize, usize, Option<Refusal>) {
-    run(Gate::requests(Limits::default()), input, usize::MAX)
+pub(crate) fn feed_requests(input: &[u8]) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+    feed_in_chunks(Gate::requests(MessageLimits::default()), input, usize::MAX)
 }
 
-pub(crate) fn answers(method: Method, input: &[u8]) -> (Vec<u8>, usize, usize, Option<Refusal>) {
-    let mut gate = Gate::responses(Limits::default());
+pub(crate) fn feed_responses(method: Method, input: &[u8]) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+    let mut gate = Gate::responses(MessageLimits::default());
     gate.expect_response_to(&method);
-    run(gate, input, usize::MAX)
+    feed_in_chunks(gate, input, usize::MAX)
 }
 
 /// Nothing of it may reach the parser, and the reason is this one.
 #[track_caller]
-pub(crate) fn refused(input: &str, refusal: Refusal) {
-    assert_eq!(requests(input.as_bytes()), (Vec::new(), 0, 0, Some(refusal)), "{input:?}");
+pub(crate) fn assert_rejected(input: &str, reason: RejectReason) {
+    assert_eq!(feed_requests(input.as_bytes()), (Vec::new(), 0, 0, Some(reason)), "{input:?}");
 }
 
 /// The head may reach the parser, but nothing behind it.
 #[track_caller]
-pub(crate) fn refused_in_body(head: &str, body: &str, refusal: Refusal) {
-    let (released, heads, ends, got) = requests(format!("{head}{body}").as_bytes());
-    assert_eq!((heads, ends, got), (1, 0, Some(refusal)), "{body:?}");
+pub(crate) fn assert_body_rejected(head: &str, body: &str, reason: RejectReason) {
+    let (released, heads, completed, actual) = feed_requests(format!("{head}{body}").as_bytes());
+    assert_eq!((heads, completed, actual), (1, 0, Some(reason)), "{body:?}");
     assert!(released.starts_with(head.as_bytes()), "{body:?}");
 }
 
 #[track_caller]
-pub(crate) fn accepted(input: &str, messages: usize) {
-    assert_eq!(requests(input.as_bytes()), (input.as_bytes().to_vec(), messages, messages, None), "{input:?}");
+pub(crate) fn assert_accepted(input: &str, messages: usize) {
+    assert_eq!(feed_requests(input.as_bytes()), (input.as_bytes().to_vec(), messages, messages, None), "{input:?}");
 }
 
-pub(crate) const CHUNKED: &str = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+pub(crate) const CHUNKED_HEAD: &str = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";

@@ -1,91 +1,91 @@
 //! Requests as wholes, and what follows them: items 52 to 59 of the check list of request smuggling.
 
-use nova_supervisor::protocol::framing::{Asked, Event, Exchange, Gate, Limits, Refusal};
+use nova_supervisor::protocol::framing::{RequestKind, GateEvent, ExchangeTracker, Gate, MessageLimits, RejectReason};
 
-use super::raw::{accepted, refused, requests};
+use super::raw::{assert_accepted, assert_rejected, feed_requests};
 
 #[test]
-fn item_52_a_bad_request_behind_a_good_one_leaves_the_good_one_alone() {
-    let good = "GET /a HTTP/1.1\r\nHost: a\r\n\r\n";
-    let (released, heads, ends, refusal) = requests(format!("{good}GET /b HTTP/1.1\nHost: a\n\n{good}").as_bytes());
-    assert_eq!((released.as_slice(), heads, ends, refusal), (good.as_bytes(), 1, 1, Some(Refusal::BareLf)));
-    accepted(&good.repeat(3), 3);
+fn releases_request_before_malformed_one() {
+    let valid = "GET /a HTTP/1.1\r\nHost: a\r\n\r\n";
+    let (released, heads, completed, rejection) = feed_requests(format!("{valid}GET /b HTTP/1.1\nHost: a\n\n{valid}").as_bytes());
+    assert_eq!((released.as_slice(), heads, completed, rejection), (valid.as_bytes(), 1, 1, Some(RejectReason::BareLf)));
+    assert_accepted(&valid.repeat(3), 3);
 }
 
 #[test]
-fn item_53_the_body_of_a_get_is_a_body_and_spends_the_connection() {
+fn body_on_get_prevents_reuse() {
     let framings = ["Content-Length: 5\r\n\r\nhello", "Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n"];
     for method in ["GET", "HEAD", "DELETE", "OPTIONS", "POST"] {
         for framed in framings {
             let request = format!("{method} / HTTP/1.1\r\nHost: a\r\n{framed}");
-            accepted(&request.repeat(2), 2);
-            let mut exchange = Exchange::new(Limits::default());
-            assert_eq!(exchange.requests(request.as_bytes()), Ok(request.len()));
+            assert_accepted(&request.repeat(2), 2);
+            let mut exchange = ExchangeTracker::new(MessageLimits::default());
+            assert_eq!(exchange.scan_requests(request.as_bytes()), Ok(request.len()));
             // Whoever reads no body of it takes that for the next request.
             assert_eq!(exchange.is_reusable(), method == "POST", "{request:?}");
         }
-        accepted(&format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"), 1);
+        assert_accepted(&format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"), 1);
     }
     for framed in framings {
-        refused(&format!("TRACE / HTTP/1.1\r\nHost: a\r\n{framed}"), Refusal::UnexpectedBody);
+        assert_rejected(&format!("TRACE / HTTP/1.1\r\nHost: a\r\n{framed}"), RejectReason::UnexpectedBody);
         let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
-        refused(&format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}{framed}"), Refusal::UnexpectedBody);
+        assert_rejected(&format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}{framed}"), RejectReason::UnexpectedBody);
     }
 }
 
 #[test]
-fn item_54_only_http_1_0_and_1_1_are_spoken() {
-    refused("GET /\r\n", Refusal::BadRequestLine);
-    refused("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Refusal::BadVersion);
+fn rejects_unsupported_versions() {
+    assert_rejected("GET /\r\n", RejectReason::BadRequestLine);
+    assert_rejected("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", RejectReason::BadVersion);
     for version in ["HTTP/0.9", "HTTP/1.2", "HTTP/1.10", "HTTP/01.1", "http/1.1", "HTTP/1.1 ", "HTTP/2", "ICY", ""] {
-        refused(&format!("GET / {version}\r\nHost: a\r\n\r\n"), Refusal::BadVersion);
+        assert_rejected(&format!("GET / {version}\r\nHost: a\r\n\r\n"), RejectReason::BadVersion);
     }
-    accepted("GET / HTTP/1.0\r\n\r\n", 1);
+    assert_accepted("GET / HTTP/1.0\r\n\r\n", 1);
 }
 
 #[test]
-fn request_lines_have_three_parts_and_single_spaces() {
+fn rejects_malformed_request_lines() {
     for line in ["GET  / HTTP/1.1", " GET / HTTP/1.1", "GET", "G(T / HTTP/1.1", "GET/HTTP/1.1"] {
-        refused(&format!("{line}\r\nHost: a\r\n\r\n"), Refusal::BadRequestLine);
+        assert_rejected(&format!("{line}\r\nHost: a\r\n\r\n"), RejectReason::BadRequestLine);
     }
-    refused("GET /a b HTTP/1.1\r\nHost: a\r\n\r\n", Refusal::BadVersion);
-    refused("GET\t/ HTTP/1.1\r\nHost: a\r\n\r\n", Refusal::BadRequestLine);
-    refused(&format!("{} / HTTP/1.1\r\nHost: a\r\n\r\n", "M".repeat(33)), Refusal::BadRequestLine);
-    refused("\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", Refusal::BadRequestLine);
-    accepted("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", 1);
+    assert_rejected("GET /a b HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BadVersion);
+    assert_rejected("GET\t/ HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BadRequestLine);
+    assert_rejected(&format!("{} / HTTP/1.1\r\nHost: a\r\n\r\n", "M".repeat(33)), RejectReason::BadRequestLine);
+    assert_rejected("\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", RejectReason::BadRequestLine);
+    assert_accepted("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", 1);
 }
 
 #[test]
-fn item_55_h2c_of_java_clients_is_an_ordinary_request() {
+fn treats_h2c_upgrade_as_plain_request() {
     let java = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\n\
                 HTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n";
-    accepted(&java.repeat(2), 2);
+    assert_accepted(&java.repeat(2), 2);
 }
 
 #[test]
-fn bytes_behind_an_upgrade_are_held_until_its_answer() {
+fn holds_bytes_during_pending_upgrade() {
     let upgrade = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-    let mut gate = Gate::requests(Limits::default());
+    let mut gate = Gate::requests(MessageLimits::default());
     let input = upgrade.repeat(2);
-    assert_eq!(gate.step(input.as_bytes()).expect("a request").event, Event::Request(Asked::Upgrade));
+    assert_eq!(gate.step(input.as_bytes()).expect("a request").event, GateEvent::Request(RequestKind::Upgrade));
     assert_eq!(gate.feed(&input.as_bytes()[upgrade.len()..]).release, 0);
     gate.resume();
     assert_eq!(gate.feed(&input.as_bytes()[upgrade.len()..]).release, upgrade.len());
 }
 
 #[test]
-fn item_59_only_100_continue_can_be_expected() {
+fn accepts_only_expect_100_continue() {
     for fields in ["Expect: 200-ok\r\n", "Expect: \r\n", "Expect: 100-continue\r\nExpect: 100-continue\r\n"] {
-        refused(&format!("PUT / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"), Refusal::BadExpect);
+        assert_rejected(&format!("PUT / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"), RejectReason::BadExpect);
     }
-    accepted("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nExpect: 100-Continue\r\n\r\nbody", 1);
+    assert_accepted("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nExpect: 100-Continue\r\n\r\nbody", 1);
 }
 
 #[test]
-fn heads_are_bounded_in_bytes_and_lines() {
+fn limits_head_size_and_header_count() {
     let long = format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(70_000));
-    refused(&long, Refusal::HeadTooLarge);
-    refused(&format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(70_000)), Refusal::HeadTooLarge);
-    refused(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100)), Refusal::TooManyHeaders);
-    accepted(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(99)), 1);
+    assert_rejected(&long, RejectReason::HeadTooLarge);
+    assert_rejected(&format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(70_000)), RejectReason::HeadTooLarge);
+    assert_rejected(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100)), RejectReason::TooManyHeaders);
+    assert_accepted(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(99)), 1);
 }

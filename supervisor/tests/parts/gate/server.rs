@@ -11,42 +11,42 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nova_supervisor::protocol::framing::io::GatedIo;
-use nova_supervisor::protocol::framing::{GateHandle, Limits, Refusal};
+use nova_supervisor::protocol::framing::{GateHandle, MessageLimits, RejectReason};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-pub(crate) const LONG: Duration = Duration::from_secs(10);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request as the service saw it. A body that failed is `None`.
-pub(crate) type Seen = Arc<Mutex<Vec<(Method, String, Option<Bytes>)>>>;
+pub(crate) type RequestLog = Arc<Mutex<Vec<(Method, String, Option<Bytes>)>>>;
 
 /// A hyper server behind a gate, and the client's end of its stream.
-pub(crate) struct Server {
+pub(crate) struct TestServer {
     pub(crate) client: DuplexStream,
-    pub(crate) seen: Seen,
+    pub(crate) requests: RequestLog,
     pub(crate) handle: GateHandle,
     /// Answers to `/slow` wait for it.
-    pub(crate) go: Arc<Notify>,
+    pub(crate) release_slow: Arc<Notify>,
     pub(crate) task: JoinHandle<hyper::Result<()>>,
 }
 
-impl Server {
-    pub(crate) fn start(limits: Limits) -> Self {
+impl TestServer {
+    pub(crate) fn start(limits: MessageLimits) -> Self {
         Self::with_buffer(limits, 64 * 1024)
     }
 
-    pub(crate) fn with_buffer(limits: Limits, bytes: usize) -> Self {
-        let (client, stream) = duplex(bytes);
+    pub(crate) fn with_buffer(limits: MessageLimits, capacity: usize) -> Self {
+        let (client, stream) = duplex(capacity);
         let io = GatedIo::server(stream, limits);
-        let (seen, handle, go) = (Seen::default(), io.handle(), Arc::new(Notify::new()));
-        let (log, gate, slow) = (seen.clone(), handle.clone(), go.clone());
-        let service = service_fn(move |request| answer(request, log.clone(), gate.clone(), slow.clone()));
+        let (requests, handle, release_slow) = (RequestLog::default(), io.handle(), Arc::new(Notify::new()));
+        let (log, gate, slow) = (requests.clone(), handle.clone(), release_slow.clone());
+        let service = service_fn(move |request| handle_request(request, log.clone(), gate.clone(), slow.clone()));
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new());
         let task = tokio::spawn(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
-        Self { client, seen, handle, go, task }
+        Self { client, requests, handle, release_slow, task }
     }
 
     pub(crate) async fn send(&mut self, bytes: impl AsRef<[u8]>) {
@@ -54,49 +54,49 @@ impl Server {
     }
 
     /// Everything until the server closes.
-    pub(crate) async fn rest(&mut self) -> String {
-        let mut all = Vec::new();
-        timeout(LONG, self.client.read_to_end(&mut all)).await.expect("the server closes").expect("a clean end");
-        String::from_utf8(all).expect("text")
+    pub(crate) async fn read_to_end(&mut self) -> String {
+        let mut received = Vec::new();
+        timeout(TEST_TIMEOUT, self.client.read_to_end(&mut received)).await.expect("the server closes").expect("a clean end");
+        String::from_utf8(received).expect("text")
     }
 
     /// Reads until `text` came.
-    pub(crate) async fn until(&mut self, text: &str) -> String {
-        let mut all = String::new();
-        while !all.contains(text) {
-            let mut part = [0; 1024];
-            let read = timeout(LONG, self.client.read(&mut part)).await;
-            assert!(read.is_ok(), "no {text:?}: {all:?}");
+    pub(crate) async fn read_until(&mut self, text: &str) -> String {
+        let mut received = String::new();
+        while !received.contains(text) {
+            let mut buf = [0; 1024];
+            let read = timeout(TEST_TIMEOUT, self.client.read(&mut buf)).await;
+            assert!(read.is_ok(), "no {text:?}: {received:?}");
             let read = read.expect("in time").expect("readable");
-            assert!(read > 0, "closed before {text:?}: {all:?}");
-            all.push_str(&String::from_utf8_lossy(&part[..read]));
+            assert!(read > 0, "closed before {text:?}: {received:?}");
+            received.push_str(&String::from_utf8_lossy(&buf[..read]));
         }
-        all
+        received
     }
 
     pub(crate) fn paths(&self) -> Vec<String> {
-        self.seen.lock().expect("no panic").iter().map(|(_, path, _)| path.clone()).collect()
+        self.requests.lock().expect("no panic").iter().map(|(_, path, _)| path.clone()).collect()
     }
 }
 
-async fn answer(
+async fn handle_request(
     mut request: Request<Incoming>,
-    seen: Seen,
+    requests: RequestLog,
     gate: GateHandle,
-    go: Arc<Notify>,
+    release_slow: Arc<Notify>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let upgrade = hyper::upgrade::on(&mut request);
     let (head, body) = request.into_parts();
     if head.uri.path() == "/slow" {
-        go.notified().await;
+        release_slow.notified().await;
     }
     let body = body.collect().await.map(http_body_util::Collected::to_bytes).ok();
     let failed = body.is_none();
     let target = head.uri.to_string();
-    seen.lock().expect("no panic").push((head.method.clone(), target.clone(), body));
+    requests.lock().expect("no panic").push((head.method.clone(), target.clone(), body));
     let mut response = Response::new(Full::new(Bytes::from_static(b"fine")));
     if failed {
-        *response.status_mut() = gate.refusal().map_or(StatusCode::BAD_GATEWAY, Refusal::status);
+        *response.status_mut() = gate.rejection().map_or(StatusCode::BAD_GATEWAY, RejectReason::status);
     } else if target.contains("denied") {
         *response.status_mut() = StatusCode::FORBIDDEN;
     } else if target.ends_with("/ws") {
@@ -109,14 +109,14 @@ async fn answer(
         *response.body_mut() = Full::default();
         tokio::spawn(echo(upgrade));
     } else {
-        tokio::spawn(end_gently(upgrade));
+        tokio::spawn(close_gracefully(upgrade));
     }
     Ok(response)
 }
 
 /// As the supervisor does: hyper hands out the connection of whoever has asked to leave HTTP, also when that was declined, and a
 /// plain drop could cut the last answer off.
-async fn end_gently(upgrade: hyper::upgrade::OnUpgrade) {
+async fn close_gracefully(upgrade: hyper::upgrade::OnUpgrade) {
     let Ok(upgraded) = upgrade.await else { return };
     let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().expect("our stream");
     // The caller may be gone.
@@ -130,9 +130,9 @@ async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
     assert!(parts.read_buf.is_empty(), "hyper saw bytes of the tunnel");
     let (mut stream, early) = parts.io.into_inner().into_parts();
     stream.write_all(&early).await.expect("open");
-    let (mut from, mut to) = tokio::io::split(stream);
-    tokio::io::copy(&mut from, &mut to).await.expect("a tunnel");
-    to.shutdown().await.expect("open");
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    tokio::io::copy(&mut reader, &mut writer).await.expect("a tunnel");
+    writer.shutdown().await.expect("open");
 }
 
 pub(crate) fn get(path: &str) -> String {

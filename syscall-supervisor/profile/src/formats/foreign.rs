@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use crate::arch::Arch;
 use crate::error::ProfileError;
-use crate::seccomp::{Condition, Operator, REGISTERS};
+use crate::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT};
 
 /// What Docker calls our architectures.
 const DOCKER_ARCHES: [&str; 2] = ["amd64", "arm64"];
@@ -26,7 +26,7 @@ pub(super) struct ForeignSeccomp {
     pub(super) architectures: Vec<String>,
     /// Docker's default only.
     #[serde(default)]
-    pub(super) arch_map: Vec<ArchRow>,
+    pub(super) arch_map: Vec<ArchMapEntry>,
     #[serde(default)]
     pub(super) syscalls: Vec<ForeignRule>,
     /// The operator's only.
@@ -35,7 +35,7 @@ pub(super) struct ForeignSeccomp {
 }
 
 #[derive(Deserialize)]
-pub(super) struct ArchRow {
+pub(super) struct ArchMapEntry {
     pub(super) architecture: String,
 }
 
@@ -52,9 +52,9 @@ pub(super) struct ForeignRule {
     #[serde(default)]
     args: Option<Vec<ForeignCondition>>,
     #[serde(default)]
-    includes: Option<Where>,
+    includes: Option<RuleFilter>,
     #[serde(default)]
-    excludes: Option<Where>,
+    excludes: Option<RuleFilter>,
 }
 
 #[derive(Deserialize)]
@@ -69,7 +69,7 @@ struct ForeignCondition {
 
 /// Where a rule of Docker's default counts.
 #[derive(Deserialize, Default)]
-struct Where {
+struct RuleFilter {
     #[serde(default)]
     arches: Vec<String>,
     #[serde(default)]
@@ -80,7 +80,7 @@ struct Where {
 #[derive(PartialEq, Eq)]
 pub(super) enum Effect {
     Allow,
-    Refuse,
+    Deny,
 }
 
 /// `None`: something in between, which a profile has no place for.
@@ -88,14 +88,14 @@ pub(super) fn effect(action: &str) -> Option<Effect> {
     match action {
         "SCMP_ACT_ALLOW" => Some(Effect::Allow),
         "SCMP_ACT_ERRNO" | "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" | "SCMP_ACT_KILL_PROCESS" | "SCMP_ACT_TRAP" => {
-            Some(Effect::Refuse)
+            Some(Effect::Deny)
         }
         _ => None,
     }
 }
 
 /// As the specification writes an architecture.
-pub(super) fn name(arch: Arch) -> String {
+pub(super) fn oci_arch_name(arch: Arch) -> String {
     match arch {
         Arch::X86_64 => "SCMP_ARCH_X86_64".to_owned(),
         Arch::Aarch64 => "SCMP_ARCH_AARCH64".to_owned(),
@@ -104,17 +104,17 @@ pub(super) fn name(arch: Arch) -> String {
 
 impl ForeignRule {
     /// Whether it counts on our architectures for a container without capabilities.
-    pub(super) fn is_for_us(&self) -> bool {
-        let none = Where::default();
-        let (includes, excludes) = (self.includes.as_ref().unwrap_or(&none), self.excludes.as_ref().unwrap_or(&none));
-        let is_ours = |arch: &String| DOCKER_ARCHES.contains(&arch.as_str());
+    pub(super) fn is_applicable(&self) -> bool {
+        let empty = RuleFilter::default();
+        let (includes, excludes) = (self.includes.as_ref().unwrap_or(&empty), self.excludes.as_ref().unwrap_or(&empty));
+        let is_supported = |arch: &String| DOCKER_ARCHES.contains(&arch.as_str());
         includes.caps.is_empty()
-            && (includes.arches.is_empty() || includes.arches.iter().any(is_ours))
-            && !excludes.arches.iter().any(is_ours)
+            && (includes.arches.is_empty() || includes.arches.iter().any(is_supported))
+            && !excludes.arches.iter().any(is_supported)
     }
 
     /// Whether this is what it does.
-    pub(super) fn does(&self, action: &str, errno: Option<u64>) -> bool {
+    pub(super) fn has_action(&self, action: &str, errno: Option<u64>) -> bool {
         self.action == action && self.errno_ret.unwrap_or(EPERM) == errno.unwrap_or(EPERM)
     }
 
@@ -124,77 +124,77 @@ impl ForeignRule {
     }
 
     /// Its conditions hold together, unless two are about one register: runtimes then take each for itself.
-    pub(super) fn ways(&self) -> Vec<Vec<Condition>> {
-        let args: Vec<Condition> = self.args.iter().flatten().map(ForeignCondition::read).collect();
-        let is_twice = |one: &Condition| args.iter().filter(|other| other.index == one.index).count() > 1;
-        if args.iter().any(is_twice) { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] }
+    pub(super) fn alternatives(&self) -> Vec<Vec<Condition>> {
+        let args: Vec<Condition> = self.args.iter().flatten().map(ForeignCondition::to_condition).collect();
+        let is_repeated = |condition: &Condition| args.iter().filter(|other| other.index == condition.index).count() > 1;
+        if args.iter().any(is_repeated) { args.into_iter().map(|arg| vec![arg]).collect() } else { vec![args] }
     }
 
     /// Whether the conditions of both may hold for the same registers.
-    pub(super) fn can_hold_with(&self, other: &Self) -> bool {
-        let theirs = other.ways();
-        self.ways().iter().any(|one| theirs.iter().any(|two| can_hold_together(one, two)))
+    pub(super) fn may_overlap(&self, other: &Self) -> bool {
+        let other_alternatives = other.alternatives();
+        self.alternatives().iter().any(|left| other_alternatives.iter().any(|right| conditions_may_overlap(left, right)))
     }
 }
 
 impl ForeignCondition {
-    fn read(&self) -> Condition {
-        Condition { index: self.index, value: number(&self.value), value_two: number(&self.value_two), op: self.op }
+    fn to_condition(&self) -> Condition {
+        Condition { index: self.index, value: parse_value(&self.value), value_two: parse_value(&self.value_two), op: self.op }
     }
 }
 
 /// That they cannot is seen where one asks for a value that the other refuses.
-fn can_hold_together(one: &[Condition], two: &[Condition]) -> bool {
-    let refuses = |one: &Condition, two: &Condition| {
-        one.index == two.index && two.op == Operator::Equal && !one.holds(&[two.value; REGISTERS])
+fn conditions_may_overlap(left: &[Condition], right: &[Condition]) -> bool {
+    let contradicts = |left: &Condition, right: &Condition| {
+        left.index == right.index && right.op == Operator::Equal && !left.holds(&[right.value; SYSCALL_ARG_COUNT])
     };
-    !one.iter().any(|one| two.iter().any(|two| refuses(one, two) || refuses(two, one)))
+    !left.iter().any(|left| right.iter().any(|right| contradicts(left, right) || contradicts(right, left)))
 }
 
 /// The operator writes numbers with a sign.
-fn number(value: &Json) -> u64 {
+fn parse_value(value: &Json) -> u64 {
     value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned)).unwrap_or_default()
 }
 
 /// Finds the seccomp part of a file, in the document with this `metadata.name` if one is given.
-pub(super) fn read(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
+pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
     let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
         Strict::parse(text.as_bytes())?;
-        vec![serde_json::from_str(text).map_err(|error| ProfileError::Form(error.to_string()))?]
+        vec![serde_json::from_str(text).map_err(|error| ProfileError::Structure(error.to_string()))?]
     } else {
         let mut report = Report::default();
         let documents = yaml::parse_all(file, text, &mut report);
         report.into_result()?;
-        documents.iter().flatten().map(plain).collect()
+        documents.iter().flatten().map(yaml_to_json).collect()
     };
     if documents.len() > 1 {
         documents.retain(|document| seccomp_part(document).get("defaultAction").is_some());
     }
-    let mut chosen = documents.iter().filter(|document| name.is_none() || name_of(document) == name);
+    let mut chosen = documents.iter().filter(|document| name.is_none() || metadata_name(document) == name);
     let (Some(document), None) = (chosen.next(), chosen.next()) else {
-        let names: Vec<&str> = documents.iter().filter_map(name_of).collect();
-        let problem = format!("expected one seccomp profile in {file}, which has {names:?}");
-        return Err(ProfileError::Mismatch(format!("{problem}: choose one with --name")));
+        let names: Vec<&str> = documents.iter().filter_map(metadata_name).collect();
+        let message = format!("expected one seccomp profile in {file}, which has {names:?}");
+        return Err(ProfileError::Mismatch(format!("{message}: choose one with --name")));
     };
     let found = seccomp_part(document);
     ForeignSeccomp::deserialize(found).map_err(|error| {
-        ProfileError::Form(format!("{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"))
+        ProfileError::Structure(format!("{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"))
     })
 }
 
 fn seccomp_part(document: &Json) -> &Json {
-    ["/linux/seccomp", "/spec"].iter().find_map(|place| document.pointer(place)).unwrap_or(document)
+    ["/linux/seccomp", "/spec"].iter().find_map(|pointer| document.pointer(pointer)).unwrap_or(document)
 }
 
-fn name_of(document: &Json) -> Option<&str> {
+fn metadata_name(document: &Json) -> Option<&str> {
     document.pointer("/metadata/name")?.as_str()
 }
 
 /// YAML as JSON: what is not quoted and reads like a number, a truth value or nothing is that.
-fn plain(node: &Node) -> Json {
+fn yaml_to_json(node: &Node) -> Json {
     match &node.value {
-        Value::List(items) => items.iter().map(plain).collect(),
-        Value::Map(members) => members.iter().map(|(name, _, node)| (name.clone(), plain(node))).collect(),
+        Value::List(items) => items.iter().map(yaml_to_json).collect(),
+        Value::Map(members) => members.iter().map(|(name, _, node)| (name.clone(), yaml_to_json(node))).collect(),
         Value::Scalar { .. } if node.is_null() => Json::Null,
         Value::Scalar { text, plain: true } => {
             let value = serde_json::from_str(text).ok().filter(|value: &Json| value.is_number() || value.is_boolean());

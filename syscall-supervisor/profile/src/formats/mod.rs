@@ -6,9 +6,9 @@ mod foreign;
 
 use std::collections::BTreeSet;
 
-use nova_daemon::report::Mistake;
+use nova_daemon::report::InvalidFieldError;
 
-use super::arch::{Arch, is_call};
+use super::arch::{Arch, is_syscall};
 use super::error::ProfileError;
 use super::seccomp::Seccomp;
 use super::tables;
@@ -18,11 +18,11 @@ pub use export::{export_oci, export_spo};
 
 /// What was read of a foreign profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Imported {
+pub struct ImportedSeccomp {
     /// What it allows.
     pub seccomp: Seccomp,
     /// What of it has no place in a profile, for people.
-    pub left_out: BTreeSet<String>,
+    pub skipped: BTreeSet<String>,
 }
 
 /// Reads a foreign profile: JSON or YAML, alone, in a container's `config.json`, or in a `SeccompProfile`. Docker's default is taken as
@@ -31,45 +31,45 @@ pub struct Imported {
 ///
 /// # Errors
 /// When it is none of these, or refuses nothing by itself.
-pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<Imported, ProfileError> {
+pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSeccomp, ProfileError> {
     let ForeignSeccomp { default_action, default_errno_ret, architectures, arch_map, syscalls, base_profile_name } =
-        foreign::read(file, text, name)?;
-    if foreign::effect(&default_action) != Some(Effect::Refuse) {
-        let problem = format!("{default_action} lets through what no rule names");
+        foreign::parse(file, text, name)?;
+    if foreign::effect(&default_action) != Some(Effect::Deny) {
+        let message = format!("{default_action} lets through what no rule names");
         let remedy = "a list of what is refused cannot become one of what is allowed: record the app instead";
-        return Err(ProfileError::Mistakes(vec![Mistake::new("defaultAction", problem, remedy)]));
+        return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new("defaultAction", message, remedy)]));
     }
-    let mut left_out = BTreeSet::new();
+    let mut skipped = BTreeSet::new();
     if !base_profile_name.is_empty() {
-        left_out.insert(format!("what profile {base_profile_name} allows: import and merge that one too"));
+        skipped.insert(format!("what profile {base_profile_name} allows: import and merge that one too"));
     }
-    let named = architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect::<Vec<_>>();
-    let ours = Arch::ALL.into_iter().filter(|arch| named.is_empty() || named.contains(&foreign::name(*arch)));
-    let mut seccomp = Seccomp::empty(ours.collect());
-    let rules = syscalls.into_iter().filter(ForeignRule::is_for_us);
-    let (allowing, others): (Vec<_>, Vec<_>) =
+    let listed_arches = architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect::<Vec<_>>();
+    let arches = Arch::ALL.into_iter().filter(|arch| listed_arches.is_empty() || listed_arches.contains(&foreign::oci_arch_name(*arch)));
+    let mut seccomp = Seccomp::empty(arches.collect());
+    let rules = syscalls.into_iter().filter(ForeignRule::is_applicable);
+    let (allow_rules, other_rules): (Vec<_>, Vec<_>) =
         rules.partition(|rule| foreign::effect(&rule.action) == Some(Effect::Allow));
     // Runtimes pass over what happens anyway. Any other rule may win over one that allows the same call.
-    let others: Vec<_> = others.iter().filter(|rule| !rule.does(&default_action, default_errno_ret)).collect();
-    for rule in others.iter().filter(|rule| foreign::effect(&rule.action).is_none()) {
-        left_out.insert(format!("rules with {}: {}", rule.action, rule.all_names().join(", ")));
+    let other_rules: Vec<_> = other_rules.iter().filter(|rule| !rule.has_action(&default_action, default_errno_ret)).collect();
+    for rule in other_rules.iter().filter(|rule| foreign::effect(&rule.action).is_none()) {
+        skipped.insert(format!("rules with {}: {}", rule.action, rule.all_names().join(", ")));
     }
-    for rule in &allowing {
-        import_rule(rule, &others, &mut seccomp, &mut left_out);
+    for rule in &allow_rules {
+        import_rule(rule, &other_rules, &mut seccomp, &mut skipped);
     }
-    Ok(Imported { seccomp, left_out })
+    Ok(ImportedSeccomp { seccomp, skipped })
 }
 
-fn import_rule(rule: &ForeignRule, others: &[&ForeignRule], seccomp: &mut Seccomp, left_out: &mut BTreeSet<String>) {
+fn import_rule(rule: &ForeignRule, other_rules: &[&ForeignRule], seccomp: &mut Seccomp, skipped: &mut BTreeSet<String>) {
     // The rest are names of 32-bit architectures.
-    for name in rule.all_names().into_iter().filter(|name| is_call(name)) {
-        if tables::is_never(&name) {
-            left_out.insert(format!("{name}, which is refused whatever a profile says"));
-        } else if others.iter().any(|other| other.all_names().contains(&name) && other.can_hold_with(rule)) {
-            left_out.insert(format!("{name}, which one rule allows and another does not"));
+    for name in rule.all_names().into_iter().filter(|name| is_syscall(name)) {
+        if tables::is_always_denied(&name) {
+            skipped.insert(format!("{name}, which is refused whatever a profile says"));
+        } else if other_rules.iter().any(|other| other.all_names().contains(&name) && other.may_overlap(rule)) {
+            skipped.insert(format!("{name}, which one rule allows and another does not"));
         } else {
-            for mut args in rule.ways() {
-                args.retain(|condition| !export::is_said_already(&name, condition));
+            for mut args in rule.alternatives() {
+                args.retain(|condition| !export::is_implied_by_guard(&name, condition));
                 seccomp.add(&name, args);
             }
         }

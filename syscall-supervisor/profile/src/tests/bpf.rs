@@ -5,38 +5,38 @@
 use super::*;
 
 /// Runs a program of classic BPF over a call, as the kernel does; panics where the kernel would refuse to load it.
-fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; REGISTERS]) -> u32 {
+fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> u32 {
     let mut data = [number.to_le_bytes(), arch.to_le_bytes()].concat();
     // The address of the instruction, which nobody asks for.
     data.extend([0; 8]);
     data.extend(registers.iter().flat_map(|register| register.to_le_bytes()));
-    let word = |bytes: &[u8], at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-    let (mut at, mut accumulator) = (0, 0);
+    let read_u32 = |bytes: &[u8], offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+    let (mut pc, mut accumulator) = (0, 0);
     loop {
-        let instruction = &program[at * 8..at * 8 + 8];
-        let (code, value) = (u16::from_le_bytes([instruction[0], instruction[1]]), word(instruction, 4));
-        let mut choose = |holds: bool| at += usize::from(instruction[if holds { 2 } else { 3 }]);
+        let instruction = &program[pc * 8..pc * 8 + 8];
+        let (code, value) = (u16::from_le_bytes([instruction[0], instruction[1]]), read_u32(instruction, 4));
+        let mut branch = |holds: bool| pc += usize::from(instruction[if holds { 2 } else { 3 }]);
         match code {
-            0x20 => accumulator = word(&data, usize::try_from(value).expect("an offset")),
+            0x20 => accumulator = read_u32(&data, usize::try_from(value).expect("an offset")),
             0x54 => accumulator &= value,
-            0x05 => at += usize::try_from(value).expect("a distance"),
-            0x15 => choose(accumulator == value),
-            0x25 => choose(accumulator > value),
-            0x35 => choose(accumulator >= value),
-            0x45 => choose(accumulator & value != 0),
+            0x05 => pc += usize::try_from(value).expect("a distance"),
+            0x15 => branch(accumulator == value),
+            0x25 => branch(accumulator > value),
+            0x35 => branch(accumulator >= value),
+            0x45 => branch(accumulator & value != 0),
             0x06 => return value,
             _ => panic!("the kernel knows no instruction {code:#x}"),
         }
-        at += 1;
+        pc += 1;
     }
 }
 
 /// What the filter of a profile must answer, said without any filter.
-fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &[u64; REGISTERS]) -> u32 {
-    if arch != guest.audit() || (guest == Arch::X86_64 && number >= 0x4000_0000) {
+fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> u32 {
+    if arch != guest.audit_arch() || (guest == Arch::X86_64 && number >= 0x4000_0000) {
         return 0x7fc0_0000;
     }
-    let name = guest.name(number);
+    let name = guest.syscall_name(number);
     match name.as_str() {
         "clone3" => return 0x0005_0026,
         "seccomp" if registers[1] & 8 != 0 => return 0x7fc0_0000,
@@ -49,14 +49,14 @@ fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &
             .syscalls
             .iter()
             .any(|rule| rule.names.contains(&name) && rule.args.iter().all(|condition| condition.holds(registers)));
-    let waits = name == "execve" || NEVER.iter().any(|call| call.name == name);
-    if is_listed && !waits { 0x7fff_0000 } else { 0x7fc0_0000 }
+    let notifies = name == "execve" || ALWAYS_DENIED.iter().any(|call| call.name == name);
+    if is_listed && !notifies { 0x7fff_0000 } else { 0x7fc0_0000 }
 }
 
 fn any_number() -> impl Strategy<Value = (Arch, u32)> {
     let arch = prop::sample::select(Arch::ALL.to_vec());
-    (arch, prop::sample::select(CALLS.to_vec()), any::<u32>(), 0..10u8).prop_map(|(arch, name, other, choice)| {
-        let number = arch.number(name).unwrap_or(other);
+    (arch, prop::sample::select(SAMPLE_SYSCALLS.to_vec()), any::<u32>(), 0..10u8).prop_map(|(arch, name, other, choice)| {
+        let number = arch.syscall_number(name).unwrap_or(other);
         match choice {
             0 => (arch, other),
             1 => (arch, number | 0x4000_0000),
@@ -69,7 +69,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn the_kernels_filter_says_what_the_profile_says(
+    fn filter_matches_profile(
         seccomp in any_seccomp(),
         (guest, number) in any_number(),
         registers in prop::array::uniform6(any_value()),
@@ -78,32 +78,32 @@ proptest! {
         let profile = Profile { seccomp, ..profile(|_| {}) };
         let plan = profile.plan(guest);
         prop_assert_eq!(plan.filters.len(), 1);
-        prop_assert!(plan.filters[0].len() <= nova_proto::syscalls::FILTER_MAX * 8);
-        let arch = foreign.unwrap_or(guest.audit());
-        let answer = run(&plan.filters[0], arch, number, &registers);
-        prop_assert_eq!(answer, expected(&profile.seccomp, guest, arch, number, &registers));
+        prop_assert!(plan.filters[0].len() <= nova_proto::syscalls::MAX_FILTER_INSTRUCTIONS * 8);
+        let arch = foreign.unwrap_or(guest.audit_arch());
+        let action = run(&plan.filters[0], arch, number, &registers);
+        prop_assert_eq!(action, expected(&profile.seccomp, guest, arch, number, &registers));
         // What the kernel lets through by itself is what the node would let through.
-        let call = Call { id: 0, thread: 0, arch, number, registers, start: None };
+        let call = PendingCall { id: 0, thread: 0, arch, number, registers, exec: None };
         let decision = profile.decide(&call);
-        match answer {
-            0x7fff_0000 => prop_assert_eq!(decision.reason, Reason::Listed),
+        match action {
+            0x7fff_0000 => prop_assert_eq!(decision.reason, SyscallReason::Listed),
             0x7fc0_0000 => prop_assert!(!decision.is_allowed()),
-            _ => prop_assert!(decision.reason == Reason::NeverAllowed),
+            _ => prop_assert!(decision.reason == SyscallReason::NeverAllowed),
         }
     }
 
     #[test]
-    fn a_recorded_app_waits_for_all_but_the_most_common_calls((guest, number) in any_number(), flags in any_value()) {
+    fn recording_notifies_outside_baseline((guest, number) in any_number(), flags in any_value()) {
         let registers = [flags, flags, 0, 0, 0, 0];
         let plan = plan_for_recording(guest);
-        let answer = run(&plan.filters[0], guest.audit(), number, &registers);
+        let action = run(&plan.filters[0], guest.audit_arch(), number, &registers);
         let baseline = Rule {
-            names: tables::BASELINE.iter().map(|name| (*name).to_owned()).collect(),
+            names: tables::BASELINE_SYSCALLS.iter().map(|name| (*name).to_owned()).collect(),
             action: Action::Allow,
             args: Vec::new(),
         };
         let seccomp = Seccomp { syscalls: vec![baseline], ..Seccomp::empty(vec![guest]) };
-        prop_assert_eq!(answer, expected(&seccomp, guest, guest.audit(), number, &registers));
+        prop_assert_eq!(action, expected(&seccomp, guest, guest.audit_arch(), number, &registers));
     }
 }
 
@@ -111,15 +111,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn a_vmm_may_make_every_call_but_those_that_nobody_may(
+    fn vmm_filter_denies_only_denylist(
         (guest, number) in any_number(),
         registers in prop::array::uniform6(any_value()),
         foreign in prop::option::weighted(0.1, any::<u32>()),
     ) {
-        let arch = foreign.unwrap_or(guest.audit());
-        let is_foreign = arch != guest.audit() || (guest == Arch::X86_64 && number >= 0x4000_0000);
-        let refused = nova_proto::syscalls::never::refusal(arch, number, &registers);
-        let expected = match refused {
+        let arch = foreign.unwrap_or(guest.audit_arch());
+        let is_foreign = arch != guest.audit_arch() || (guest == Arch::X86_64 && number >= 0x4000_0000);
+        let errno = nova_proto::syscalls::never::denial_errno(arch, number, &registers);
+        let expected = match errno {
             _ if is_foreign => 0x8000_0000,
             Some(error) => 0x0005_0000 | u32::from(error),
             None => 0x7fff_0000,
@@ -129,22 +129,22 @@ proptest! {
 }
 
 #[test]
-fn a_vmm_gets_no_socket_of_af_vsock() {
+fn vmm_filter_denies_af_vsock() {
     for arch in Arch::ALL {
-        let socket = arch.number("socket").expect("every architecture has it");
-        let asked = |family| run(&filter_for_vmm(arch), arch.audit(), socket, &[family, 1, 0, 0, 0, 0]);
-        assert_eq!(asked(40), 0x0005_0001, "EPERM");
-        assert_eq!(asked(1), 0x7fff_0000, "its Unix sockets are what it talks to us by");
+        let socket = arch.syscall_number("socket").expect("every architecture has it");
+        let action_for = |family| run(&filter_for_vmm(arch), arch.audit_arch(), socket, &[family, 1, 0, 0, 0, 0]);
+        assert_eq!(action_for(40), 0x0005_0001, "EPERM");
+        assert_eq!(action_for(1), 0x7fff_0000, "its Unix sockets are what it talks to us by");
     }
 }
 
 #[test]
-fn every_comparison_is_right_at_its_borders() {
+fn compares_boundary_values() {
     let values = [0, 1, u64::from(u32::MAX), 1 << 32, (1 << 32) + 1, 5 << 32, u64::MAX];
     let operators =
         [("NE", Operator::NotEqual), ("LT", Operator::Less), ("LE", Operator::AtMost), ("EQ", Operator::Equal)];
-    let more = [("GE", Operator::AtLeast), ("GT", Operator::Greater), ("MASKED_EQ", Operator::MaskedEqual)];
-    for (name, op) in operators.into_iter().chain(more) {
+    let more_operators = [("GE", Operator::AtLeast), ("GT", Operator::Greater), ("MASKED_EQ", Operator::MaskedEqual)];
+    for (name, op) in operators.into_iter().chain(more_operators) {
         for (value, register) in values.iter().flat_map(|value| values.iter().map(move |register| (*value, *register)))
         {
             let args = vec![Condition { index: 5, value, value_two: value & 3, op }];
@@ -163,15 +163,15 @@ fn every_comparison_is_right_at_its_borders() {
                 Operator::Greater => register > value,
                 Operator::MaskedEqual => register & value == value & 3,
             };
-            let answer = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit(), 0, &registers);
-            assert_eq!(answer == 0x7fff_0000, holds, "{register:#x} {name} {value:#x}");
+            let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), 0, &registers);
+            assert_eq!(action == 0x7fff_0000, holds, "{register:#x} {name} {value:#x}");
         }
     }
 }
 
 #[test]
 fn high_bits_do_not_bypass_imported_rules() {
-    let socket = Arch::X86_64.number("socket").expect("a number");
+    let socket = Arch::X86_64.syscall_number("socket").expect("a number");
     for (op, value) in [("SCMP_CMP_NE", 16), ("SCMP_CMP_GT", 16), ("SCMP_CMP_GE", 17)] {
         let rule =
             json!({"names": ["socket"], "action": "SCMP_ACT_ALLOW", "args": [{"index": 0, "op": op, "value": value}]});
@@ -179,7 +179,7 @@ fn high_bits_do_not_bypass_imported_rules() {
         let profile = Profile { seccomp: import("foreign", &text, None).expect("imported").seccomp, ..profile(|_| {}) };
         for (family, is_allowed) in [(17, true), (16, false), (1 << 32 | 16, false), (1 << 32 | 40, false)] {
             let registers = [family, 0, 0, 0, 0, 0];
-            let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit(), socket, &registers);
+            let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), socket, &registers);
             assert_eq!(action == 0x7fff_0000, is_allowed, "filter: {op} with {family:#x}");
             assert_eq!(
                 profile.decide(&call("socket", registers, None)).is_allowed(),

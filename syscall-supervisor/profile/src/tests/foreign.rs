@@ -2,19 +2,19 @@
 
 use super::*;
 
-fn imported(text: &str) -> Imported {
+fn imported(text: &str) -> ImportedSeccomp {
     import("foreign", text, None).expect("a profile")
 }
 
 fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
-    seccomp.allowed(arch).keys().map(|number| arch.name(*number)).collect()
+    seccomp.allowed(arch).keys().map(|number| arch.syscall_name(*number)).collect()
 }
 
 #[test]
-fn what_is_exported_is_imported_again() {
+fn round_trips_export_and_import() {
     let profile = profile(|p| p["seccomp"]["syscalls"][0]["names"] = json!(["clone", "execve", "read"]));
     for text in [export_oci(&profile), export_spo(&profile)].map(|text| text.expect("written")) {
-        assert_eq!(imported(&text), Imported { seccomp: profile.seccomp.clone(), left_out: BTreeSet::new() }, "{text}");
+        assert_eq!(imported(&text), ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() }, "{text}");
     }
     let config = json!({"ociVersion": "1.2.0", "linux": {"seccomp": profile.seccomp}}).to_string();
     assert_eq!(imported(&config).seccomp, profile.seccomp, "a container's config.json");
@@ -25,15 +25,15 @@ fn what_is_exported_is_imported_again() {
 }
 
 /// What a runtime answers to a call by an exported file: 0, or an error.
-fn answer(text: &str, call: &str, register: u64) -> u64 {
+fn runtime_errno(text: &str, call: &str, register: u64) -> u64 {
     let file: Json = serde_json::from_str(text).expect("JSON");
-    let is_it = |rule: &&Json| {
+    let matches_rule = |rule: &&Json| {
         let condition = |arg: &Json| serde_json::from_value::<Condition>(arg.clone()).expect("a condition");
         let mut args = rule["args"].as_array().into_iter().flatten().map(condition);
         rule["names"].as_array().expect("names").contains(&json!(call))
-            && args.all(|condition| condition.holds(&[register; REGISTERS]))
+            && args.all(|condition| condition.holds(&[register; SYSCALL_ARG_COUNT]))
     };
-    match file["syscalls"].as_array().expect("rules").iter().find(is_it) {
+    match file["syscalls"].as_array().expect("rules").iter().find(matches_rule) {
         Some(rule) if rule["action"] == "SCMP_ACT_ALLOW" => 0,
         Some(rule) => rule["errnoRet"].as_u64().expect("an error"),
         None => 1,
@@ -41,12 +41,12 @@ fn answer(text: &str, call: &str, register: u64) -> u64 {
 }
 
 #[test]
-fn container_runtimes_refuse_what_no_profile_can_allow() {
-    let greedy = profile(|p| {
+fn export_enforces_denylist() {
+    let permissive = profile(|p| {
         let names = ["clone", "clone3", "execve", "mount", "seccomp", "socket"];
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
-    let text = export_oci(&greedy).expect("written");
+    let text = export_oci(&permissive).expect("written");
     for (call, register, errno) in [
         ("execve", 0, 0),
         ("mount", 0, 1),
@@ -60,19 +60,19 @@ fn container_runtimes_refuse_what_no_profile_can_allow() {
         // The kernel looks at the lower half.
         ("socket", 1 << 32 | 40, 1),
     ] {
-        assert_eq!(answer(&text, call, register), errno, "{call} with {register:#x}: {text}");
+        assert_eq!(runtime_errno(&text, call, register), errno, "{call} with {register:#x}: {text}");
     }
 }
 
 #[test]
-fn conditions_of_a_profile_hold_beside_those_of_every_profile_or_are_refused() {
+fn export_merges_conditions_with_guards() {
     let export = |call: &str, condition: Json| {
         let rule = json!({"names": [call], "action": "SCMP_ACT_ALLOW", "args": [condition]});
         export_oci(&profile(|p| p["seccomp"]["syscalls"][1] = rule))
     };
     let compare = |op: &str, value: u64| json!({"index": 0, "op": op, "value": value});
     let kind = json!({"index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": 0xff, "valueTwo": 0x11});
-    for (call, condition, allowed, refused) in [
+    for (call, condition, allowed, denied) in [
         ("socket", compare("SCMP_CMP_EQ", 44), 44, 2),
         ("socket", compare("SCMP_CMP_LT", 38), 37, 39),
         ("socket", compare("SCMP_CMP_LE", 38), 38, 39),
@@ -82,16 +82,16 @@ fn conditions_of_a_profile_hold_beside_those_of_every_profile_or_are_refused() {
         ("clone", kind, 0x11, 0x1000_0011),
     ] {
         let text = export(call, condition).expect("written");
-        assert_eq!([allowed, refused].map(|register| answer(&text, call, register)), [0, 1], "{text}");
+        assert_eq!([allowed, denied].map(|register| runtime_errno(&text, call, register)), [0, 1], "{text}");
     }
     for condition in [compare("SCMP_CMP_EQ", 40), compare("SCMP_CMP_GT", 2)] {
-        let refused = export("socket", condition).expect_err("refused").to_string();
-        assert!(refused.contains("for each value"), "{refused}");
+        let error = export("socket", condition).expect_err("refused").to_string();
+        assert!(error.contains("for each value"), "{error}");
     }
 }
 
 #[test]
-fn what_one_rule_allows_and_another_does_not_is_left_out_and_told() {
+fn skips_and_reports_conflicting_rules() {
     let text = json!({
         "defaultAction": "SCMP_ACT_ERRNO",
         "architectures": ["SCMP_ARCH_X86_64"],
@@ -107,33 +107,33 @@ fn what_one_rule_allows_and_another_does_not_is_left_out_and_told() {
     let got = imported(&text.to_string());
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read"]);
     for name in ["personality", "socket", "listen"] {
-        assert!(got.left_out.iter().any(|told| told.starts_with(name)), "{name}: {:?}", got.left_out);
+        assert!(got.skipped.iter().any(|note| note.starts_with(name)), "{name}: {:?}", got.skipped);
     }
 }
 
 #[test]
-fn rules_that_never_hold_together_dispute_nothing() {
+fn imports_disjoint_rules() {
     let rule = |action: &str, args: &[(u8, &str, u64)]| {
         let args = args.iter().map(|(index, op, value)| json!({"index": index, "op": op, "value": value}));
         json!({"names": ["socket"], "action": action, "args": args.collect::<Json>()})
     };
-    let allowed_beside_audit = |rules: Vec<Json>| {
+    let count_imported = |rules: Vec<Json>| {
         // As Podman and CRI-O do: no netlink socket for the kernel's audit log.
-        let refused = rule("SCMP_ACT_KILL", &[(0, "SCMP_CMP_EQ", 16), (2, "SCMP_CMP_EQ", 9)]);
-        let rules: Vec<Json> = [refused].into_iter().chain(rules).collect();
+        let deny_rule = rule("SCMP_ACT_KILL", &[(0, "SCMP_CMP_EQ", 16), (2, "SCMP_CMP_EQ", 9)]);
+        let rules: Vec<Json> = [deny_rule].into_iter().chain(rules).collect();
         imported(&json!({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": rules}).to_string()).seccomp.syscalls.len()
     };
     let allow = |args: &[(u8, &str, u64)]| rule("SCMP_ACT_ALLOW", args);
-    let others = [(0, "SCMP_CMP_NE", 16), (2, "SCMP_CMP_NE", 9), (0, "SCMP_CMP_EQ", 2)].map(|arg| allow(&[arg]));
-    assert_eq!(allowed_beside_audit(others.to_vec()), 3);
+    let disjoint = [(0, "SCMP_CMP_NE", 16), (2, "SCMP_CMP_NE", 9), (0, "SCMP_CMP_EQ", 2)].map(|arg| allow(&[arg]));
+    assert_eq!(count_imported(disjoint.to_vec()), 3);
     let overlapping = [(0, "SCMP_CMP_EQ", 16), (1, "SCMP_CMP_NE", 16), (2, "SCMP_CMP_GT", 8)].map(|arg| allow(&[arg]));
     for rule in overlapping.into_iter().chain([allow(&[])]) {
-        assert_eq!(allowed_beside_audit(vec![rule.clone()]), 0, "{rule}");
+        assert_eq!(count_imported(vec![rule.clone()]), 0, "{rule}");
     }
 }
 
 #[test]
-fn the_operators_yaml_is_read() {
+fn imports_spo_yaml() {
     let got = imported(
         "apiVersion: security-profiles-operator.x-k8s.io/v1\nkind: SeccompProfile\nmetadata: {name: web}\nspec:\n  \
          baseProfileName: runc\n  defaultAction: SCMP_ACT_ERRNO\n  architectures: [SCMP_ARCH_X86_64]\n  syscalls:\n  \
@@ -143,12 +143,12 @@ fn the_operators_yaml_is_read() {
     assert_eq!(got.seccomp.architectures, [Arch::X86_64]);
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read", "personality"]);
     assert_eq!(got.seccomp.syscalls[1].args[0].value, u64::MAX);
-    let told: Vec<&String> = got.left_out.iter().collect();
-    assert!(told.len() == 3 && told.iter().any(|line| line.contains("runc")), "{told:?}");
+    let notes: Vec<&String> = got.skipped.iter().collect();
+    assert!(notes.len() == 3 && notes.iter().any(|line| line.contains("runc")), "{notes:?}");
 }
 
 #[test]
-fn dockers_default_is_resolved_for_our_architectures_without_capabilities() {
+fn imports_docker_default_profile() {
     let text = json!({
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": 1,
@@ -175,15 +175,15 @@ fn dockers_default_is_resolved_for_our_architectures_without_capabilities() {
     assert_eq!(got.seccomp.architectures, Arch::ALL);
     assert_eq!(allowed(&got.seccomp, Arch::X86_64), ["read", "clone", "arch_prctl"]);
     assert_eq!(allowed(&got.seccomp, Arch::Aarch64), ["read", "clone"]);
-    assert_eq!(got.left_out.len(), 1, "{:?}", got.left_out);
+    assert_eq!(got.skipped.len(), 1, "{:?}", got.skipped);
 }
 
 #[test]
-fn a_list_of_what_is_refused_is_no_profile() {
+fn rejects_denylist_profiles() {
     for action in ["SCMP_ACT_ALLOW", "SCMP_ACT_LOG"] {
         let text = json!({"defaultAction": action, "syscalls": []}).to_string();
-        let refused = import("foreign", &text, None).expect_err("refused").to_string();
-        assert!(refused.contains("record the app instead"), "{refused}");
+        let error = import("foreign", &text, None).expect_err("refused").to_string();
+        assert!(error.contains("record the app instead"), "{error}");
     }
     for text in ["", "[]", "{}", "a: *b", "{\"defaultAction\": 1}"] {
         assert!(import("foreign", text, None).is_err(), "{text}");
@@ -194,8 +194,8 @@ fn a_list_of_what_is_refused_is_no_profile() {
 fn export_rejects_rules_that_high_bits_bypass() {
     for op in ["SCMP_CMP_NE", "SCMP_CMP_GT", "SCMP_CMP_GE"] {
         let profile = profile(|p| p["seccomp"]["syscalls"][1]["args"][2]["op"] = json!(op));
-        let refused = export_oci(&profile).expect_err(op).to_string();
-        assert!(refused.contains("all 64 bits of register 2 of socket"), "{refused}");
+        let error = export_oci(&profile).expect_err(op).to_string();
+        assert!(error.contains("all 64 bits of register 2 of socket"), "{error}");
     }
 }
 
@@ -209,8 +209,8 @@ fn imports_multi_document_yaml() {
     assert_eq!(allowed(&imported(&one).seccomp, Arch::X86_64), ["read"]);
     let two = one + &document("write");
     for name in [None, Some("other")] {
-        let refused = import("foreign", &two, name).expect_err("ambiguous").to_string();
-        assert!(refused.contains(r#"["read", "write"]: choose one with --name"#), "{refused}");
+        let error = import("foreign", &two, name).expect_err("ambiguous").to_string();
+        assert!(error.contains(r#"["read", "write"]: choose one with --name"#), "{error}");
     }
     let chosen = import("foreign", &two, Some("write")).expect("imported");
     assert_eq!(allowed(&chosen.seccomp, Arch::X86_64), ["write"]);

@@ -7,12 +7,12 @@ mod proposals;
 
 use std::collections::BTreeSet;
 
-use nova_proto::syscalls::never::{GUARDS, NEVER};
-use nova_proto::syscalls::{Call, File, Start};
+use nova_proto::syscalls::never::{GUARDS, ALWAYS_DENIED};
+use nova_proto::syscalls::{PendingCall, ExecFile, ExecTarget};
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
-use super::seccomp::REGISTERS;
+use super::seccomp::SYSCALL_ARG_COUNT;
 use super::*;
 
 /// What the tests change.
@@ -41,31 +41,31 @@ fn profile(change: impl FnOnce(&mut Json)) -> Profile {
     Profile::parse(document.to_string().as_bytes()).expect("a profile")
 }
 
-fn refused(change: impl FnOnce(&mut Json)) -> String {
+fn parse_error(change: impl FnOnce(&mut Json)) -> String {
     let mut document = document();
     change(&mut document);
     Profile::parse(document.to_string().as_bytes()).expect_err("refused").to_string()
 }
 
 /// A call on x86-64.
-fn call(name: &str, registers: [u64; REGISTERS], start: Option<Start>) -> Call {
-    let number = Arch::X86_64.number(name).expect(name);
-    Call { id: 1, thread: 1, arch: Arch::X86_64.audit(), number, registers, start }
+fn call(name: &str, registers: [u64; SYSCALL_ARG_COUNT], target: Option<ExecTarget>) -> PendingCall {
+    let number = Arch::X86_64.syscall_number(name).expect(name);
+    PendingCall { id: 1, thread: 1, arch: Arch::X86_64.audit_arch(), number, registers, exec: target }
 }
 
-fn start(files: &[(&str, Option<u8>)]) -> Option<Start> {
-    let file = |(path, hash): &(&str, Option<u8>)| File {
+fn exec_target(files: &[(&str, Option<u8>)]) -> Option<ExecTarget> {
+    let file = |(path, hash): &(&str, Option<u8>)| ExecFile {
         path: path.as_bytes().to_vec(),
         sha256: hash.map(|byte| [byte; 32]),
     };
-    Some(Start { files: files.iter().map(file).collect(), ..Start::default() })
+    Some(ExecTarget { files: files.iter().map(file).collect(), ..ExecTarget::default() })
 }
 
 #[test]
-fn a_profile_is_read_strictly_and_every_mistake_says_what_to_do() {
+fn rejects_invalid_profiles_with_remedy() {
     /// What is told of a change.
-    type Mistake = (&'static str, fn(&mut Json));
-    let mistakes: [Mistake; 15] = [
+    type Case = (&'static str, fn(&mut Json));
+    let cases: [Case; 15] = [
         ("unknown field `comment`", |p| p["comment"] = json!("x")),
         ("missing field `image`", |p| drop(p.as_object_mut().expect("a map").remove("image"))),
         ("image digest", |p| p["image"] = json!("nginx:latest")),
@@ -82,37 +82,37 @@ fn a_profile_is_read_strictly_and_every_mistake_says_what_to_do() {
         ("name folders", |p| p["nova"]["execute"] = json!(vec![format!("/{}", "x".repeat(4000)); 20])),
         ("add execve", |p| p["seccomp"]["syscalls"][0]["names"] = json!(["read"])),
     ];
-    for (want, change) in mistakes {
-        let got = refused(change);
+    for (want, change) in cases {
+        let got = parse_error(change);
         assert!(got.contains(want), "{want}: {got}");
     }
-    let two = refused(|p| {
+    let errors = parse_error(|p| {
         p["version"] = json!(2);
         p["nova"]["execute"][0] = json!("");
     });
-    assert_eq!(two.lines().count(), 2, "all mistakes at once: {two}");
+    assert_eq!(errors.lines().count(), 2, "all mistakes at once: {errors}");
     let text = document().to_string().replacen("\"serial\":3", "\"serial\":3,\"serial\":4", 1);
     assert!(Profile::parse(text.as_bytes()).is_err(), "a member twice");
-    let written = profile(|_| {});
-    assert_eq!(Profile::parse(written.to_json().as_bytes()).expect("its own text"), written);
+    let original = profile(|_| {});
+    assert_eq!(Profile::parse(original.to_json().as_bytes()).expect("its own text"), original);
 }
 
 #[test]
-fn what_could_stand_in_a_profile_has_a_name_and_files_that_were_read() {
-    let start_of = |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; REGISTERS], start(files)));
-    assert!(start_of(&[("/bin/sh", Some(1))]));
-    assert!(!start_of(&[]) && !start_of(&[("", Some(1))]) && !start_of(&[("/bin/sh", None)]));
-    assert!(!start_of(&[("/script", Some(1)), ("/interpreter", None)]), "each of them");
-    for letter in ['\u{1b}', '\u{ad}', '\u{200b}', '\u{202e}', '\u{2060}', '\u{feff}', '\u{e0041}'] {
-        assert!(!start_of(&[(format!("/bin/{letter}hs").as_str(), Some(1))]), "no profile takes that name: {letter:?}");
+fn could_allow_needs_name_and_hashes() {
+    let could_allow_exec = |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(files)));
+    assert!(could_allow_exec(&[("/bin/sh", Some(1))]));
+    assert!(!could_allow_exec(&[]) && !could_allow_exec(&[("", Some(1))]) && !could_allow_exec(&[("/bin/sh", None)]));
+    assert!(!could_allow_exec(&[("/script", Some(1)), ("/interpreter", None)]), "each of them");
+    for c in ['\u{1b}', '\u{ad}', '\u{200b}', '\u{202e}', '\u{2060}', '\u{feff}', '\u{e0041}'] {
+        assert!(!could_allow_exec(&[(format!("/bin/{c}hs").as_str(), Some(1))]), "no profile takes that name: {c:?}");
     }
-    assert!(!could_allow(&call("execve", [0; REGISTERS], None)));
-    assert!(could_allow(&call("syslog", [0; REGISTERS], None)) && !could_allow(&call("mount", [0; REGISTERS], None)));
-    assert!(!could_allow(&Call { number: 9999, ..call("read", [0; REGISTERS], None) }), "a call without a name");
+    assert!(!could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], None)));
+    assert!(could_allow(&call("syslog", [0; SYSCALL_ARG_COUNT], None)) && !could_allow(&call("mount", [0; SYSCALL_ARG_COUNT], None)));
+    assert!(!could_allow(&PendingCall { number: 9999, ..call("read", [0; SYSCALL_ARG_COUNT], None) }), "a call without a name");
 }
 
 #[test]
-fn the_hash_is_of_what_a_profile_says_and_not_of_how_it_is_written() {
+fn hashes_canonical_form() {
     let hash = profile(|_| {}).sha256();
     assert_eq!(hash, profile(|p| p["seccomp"]["syscalls"][0]["args"] = json!([])).sha256());
     assert_ne!(hash, profile(|p| p["serial"] = json!(4)).sha256());
@@ -120,11 +120,11 @@ fn the_hash_is_of_what_a_profile_says_and_not_of_how_it_is_written() {
 }
 
 #[test]
-fn the_schema_has_every_member_of_a_profile_and_no_other_and_stands_in_the_documentation() {
+fn schema_matches_profile_and_docs() {
     let schema = schema().expect("JSON");
-    let written = serde_json::to_value(profile(|_| {})).expect("JSON");
+    let original = serde_json::to_value(profile(|_| {})).expect("JSON");
     let keys = |value: &Json| value.as_object().expect("a map").keys().cloned().collect::<BTreeSet<_>>();
-    for (at, of) in [
+    for (schema_path, profile_path) in [
         ("", ""),
         ("/$defs/seccomp", "/seccomp"),
         ("/$defs/rule", "/seccomp/syscalls/1"),
@@ -132,28 +132,28 @@ fn the_schema_has_every_member_of_a_profile_and_no_other_and_stands_in_the_docum
         ("/$defs/nova", "/nova"),
         ("/$defs/program", "/nova/programs/0"),
     ] {
-        let properties = schema.pointer(&format!("{at}/properties")).expect(at);
-        assert_eq!(keys(properties), keys(written.pointer(of).expect(of)), "{at}");
+        let properties = schema.pointer(&format!("{schema_path}/properties")).expect(schema_path);
+        assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
     let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).expect("JSON");
     assert!(document == schema, "renew it: cargo run -p nova-policy -- profile schema > docs/profiles.schema.json");
 }
 
 #[test]
-fn what_is_never_allowed_is_refused_whatever_a_profile_says() {
-    let greedy = profile(|p| {
-        let never = NEVER.iter().map(|call| call.name);
-        let names: Vec<&str> = never.chain(["clone", "clone3", "seccomp", "socket", "execve"]).collect();
+fn denies_forbidden_syscalls_even_if_listed() {
+    let permissive = profile(|p| {
+        let denied_names = ALWAYS_DENIED.iter().map(|call| call.name);
+        let names: Vec<&str> = denied_names.chain(["clone", "clone3", "seccomp", "socket", "execve"]).collect();
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
-    let none = [0; REGISTERS];
-    let refused = |errno| Decision { errno, reason: Reason::NeverAllowed };
-    for name in NEVER.map(|call| call.name) {
-        let call = call(name, none, None);
-        assert_eq!((greedy.decide(&call), decide_while_recording(&call)), (refused(1), refused(1)), "{name}");
+    let no_args = [0; SYSCALL_ARG_COUNT];
+    let denied = |errno| SyscallDecision { errno, reason: SyscallReason::NeverAllowed };
+    for name in ALWAYS_DENIED.map(|call| call.name) {
+        let call = call(name, no_args, None);
+        assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(1), denied(1)), "{name}");
     }
     for (name, registers, errno) in [
-        ("clone3", none, 38),
+        ("clone3", no_args, 38),
         ("clone", [0x1000_0000, 0, 0, 0, 0, 0], 1),
         ("seccomp", [1, 8, 0, 0, 0, 0], 1),
         // The kernel looks at the lower half.
@@ -161,26 +161,26 @@ fn what_is_never_allowed_is_refused_whatever_a_profile_says() {
         ("socket", [1 << 32 | 40, 1, 0, 0, 0, 0], 1),
     ] {
         let call = call(name, registers, None);
-        assert_eq!((greedy.decide(&call), decide_while_recording(&call)), (refused(errno), refused(errno)), "{name}");
+        assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(errno), denied(errno)), "{name}");
     }
-    assert_eq!(greedy.decide(&call("clone", [0x11, 0, 0, 0, 0, 0], None)).reason, Reason::Listed, "a thread");
-    let numbers = |name: &str| Arch::ALL.iter().filter_map(|arch| arch.number(name)).count();
-    assert!(tables::BASELINE.iter().all(|name| numbers(name) > 0), "a name that no architecture has");
-    assert!(tables::RISKS.iter().all(|(name, _)| numbers(name) > 0 && !is_never(name)));
+    assert_eq!(permissive.decide(&call("clone", [0x11, 0, 0, 0, 0, 0], None)).reason, SyscallReason::Listed, "a thread");
+    let arch_count = |name: &str| Arch::ALL.iter().filter_map(|arch| arch.syscall_number(name)).count();
+    assert!(tables::BASELINE_SYSCALLS.iter().all(|name| arch_count(name) > 0), "a name that no architecture has");
+    assert!(tables::RISKY_SYSCALLS.iter().all(|(name, _)| arch_count(name) > 0 && !is_always_denied(name)));
 }
 
 #[test]
-fn the_table_of_calls_that_guests_and_nodes_refuse_has_the_kernels_numbers() {
-    for call in NEVER.into_iter().chain(GUARDS.map(|guard| guard.call)) {
+fn denylist_matches_kernel_numbers() {
+    for call in ALWAYS_DENIED.into_iter().chain(GUARDS.map(|guard| guard.call)) {
         for arch in Arch::ALL {
-            assert_eq!(call.number(arch.audit()), arch.number(call.name), "{} of {arch:?}", call.name);
+            assert_eq!(call.number(arch.audit_arch()), arch.syscall_number(call.name), "{} of {arch:?}", call.name);
         }
-        assert!(Arch::ALL.iter().any(|arch| arch.number(call.name).is_some()), "{}", call.name);
+        assert!(Arch::ALL.iter().any(|arch| arch.syscall_number(call.name).is_some()), "{}", call.name);
     }
 }
 
 #[test]
-fn programs_are_judged_by_path_and_content_and_so_is_every_interpreter() {
+fn checks_program_and_interpreter_hashes() {
     let profile = profile(|p| {
         p["nova"]["programs"] = json!([
             {"path": "/app/web", "sha256": "01".repeat(32)},
@@ -188,22 +188,22 @@ fn programs_are_judged_by_path_and_content_and_so_is_every_interpreter() {
             {"path": "/bin/sh", "sha256": "03".repeat(32)},
         ]);
     });
-    let decide = |start| profile.decide(&call("execve", [0; REGISTERS], start));
-    let refused = |reason| Decision { errno: 1, reason };
+    let decide = |target| profile.decide(&call("execve", [0; SYSCALL_ARG_COUNT], target));
+    let denied = |reason| SyscallDecision { errno: 1, reason };
     for (files, want) in [
-        (&[("/app/web", Some(1))][..], Decision { errno: 0, reason: Reason::Listed }),
-        (&[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))], Decision { errno: 0, reason: Reason::Listed }),
-        (&[("/app/run.sh", Some(2)), ("/tmp/sh", Some(3))], refused(Reason::ProgramNotListed)),
-        (&[("/app/web", Some(9))], refused(Reason::ProgramNotListed)),
-        (&[("/app/web", None)], refused(Reason::Unreadable)),
-        (&[("", Some(1))], refused(Reason::NoBackingFile)),
-        (&[], Decision { errno: 2, reason: Reason::NoBackingFile }),
+        (&[("/app/web", Some(1))][..], SyscallDecision { errno: 0, reason: SyscallReason::Listed }),
+        (&[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))], SyscallDecision { errno: 0, reason: SyscallReason::Listed }),
+        (&[("/app/run.sh", Some(2)), ("/tmp/sh", Some(3))], denied(SyscallReason::ProgramNotListed)),
+        (&[("/app/web", Some(9))], denied(SyscallReason::ProgramNotListed)),
+        (&[("/app/web", None)], denied(SyscallReason::Unreadable)),
+        (&[("", Some(1))], denied(SyscallReason::NoBackingFile)),
+        (&[], SyscallDecision { errno: 2, reason: SyscallReason::NoBackingFile }),
     ] {
-        assert_eq!(decide(start(files)), want, "{files:?}");
+        assert_eq!(decide(exec_target(files)), want, "{files:?}");
     }
-    assert_eq!(decide(None), refused(Reason::Unreadable), "nobody said what would start");
-    let unnamed = profile_without_execve();
-    assert_eq!(unnamed.decide(&call("execve", [0; REGISTERS], start(&[]))).reason, Reason::CallNotListed);
+    assert_eq!(decide(None), denied(SyscallReason::Unreadable), "nobody said what would start");
+    let without_execve = profile_without_execve();
+    assert_eq!(without_execve.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(&[]))).reason, SyscallReason::CallNotListed);
 }
 
 fn profile_without_execve() -> Profile {
@@ -214,20 +214,20 @@ fn profile_without_execve() -> Profile {
 }
 
 #[test]
-fn calls_of_other_architectures_and_x32_are_foreign_and_conditions_count() {
+fn checks_architecture_and_arguments() {
     let only_arm = profile(|p| p["seccomp"]["architectures"] = json!(["SCMP_ARCH_AARCH64"]));
-    let read = call("read", [0; REGISTERS], None);
-    assert_eq!(only_arm.decide(&read).reason, Reason::ForeignArch);
+    let read = call("read", [0; SYSCALL_ARG_COUNT], None);
+    assert_eq!(only_arm.decide(&read).reason, SyscallReason::ForeignArch);
     let both = profile(|_| {});
-    assert_eq!(both.decide(&read).reason, Reason::Listed);
-    for foreign in [Call { number: read.number | 0x4000_0000, ..read.clone() }, Call { arch: 0x4000_0003, ..read }] {
-        assert_eq!(both.decide(&foreign).reason, Reason::ForeignArch);
-        assert_eq!(decide_while_recording(&foreign).reason, Reason::ForeignArch);
+    assert_eq!(both.decide(&read).reason, SyscallReason::Listed);
+    for foreign in [PendingCall { number: read.number | 0x4000_0000, ..read.clone() }, PendingCall { arch: 0x4000_0003, ..read }] {
+        assert_eq!(both.decide(&foreign).reason, SyscallReason::ForeignArch);
+        assert_eq!(decide_while_recording(&foreign).reason, SyscallReason::ForeignArch);
     }
     for (registers, want) in [
-        ([2, 0x80001, 0, 0, 0, 0], Reason::Listed),
-        ([2, 3, 0, 0, 0, 0], Reason::CallNotListed),
-        ([17, 1, 0, 0, 0, 0], Reason::CallNotListed),
+        ([2, 0x80001, 0, 0, 0, 0], SyscallReason::Listed),
+        ([2, 3, 0, 0, 0, 0], SyscallReason::CallNotListed),
+        ([17, 1, 0, 0, 0, 0], SyscallReason::CallNotListed),
     ] {
         assert_eq!(both.decide(&call("socket", registers, None)).reason, want, "{registers:?}");
     }
@@ -235,14 +235,14 @@ fn calls_of_other_architectures_and_x32_are_foreign_and_conditions_count() {
 
 #[test]
 fn unknown_syscall_gets_enosys() {
-    let unknown = Call { number: 999, ..call("read", [0; REGISTERS], None) };
-    let absent = Decision { errno: 38, reason: Reason::UnknownCall };
-    assert_eq!((profile(|_| {}).decide(&unknown), decide_while_recording(&unknown)), (absent, absent));
+    let unknown = PendingCall { number: 999, ..call("read", [0; SYSCALL_ARG_COUNT], None) };
+    let enosys = SyscallDecision { errno: 38, reason: SyscallReason::UnknownCall };
+    assert_eq!((profile(|_| {}).decide(&unknown), decide_while_recording(&unknown)), (enosys, enosys));
 }
 
 #[test]
 fn recording_denies_uninspected_exec() {
-    assert_eq!(decide_while_recording(&call("execve", [0; REGISTERS], None)).reason, Reason::Unreadable);
+    assert_eq!(decide_while_recording(&call("execve", [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Unreadable);
 }
 
 /// Any profile that can be written, mostly about a few calls, so that random ones meet.
@@ -256,8 +256,8 @@ fn any_seccomp() -> impl Strategy<Value = Seccomp> {
         op,
     });
     let args = prop::collection::btree_map(0..6u8, condition, 0..4)
-        .prop_map(|all| all.into_iter().map(|(index, condition)| Condition { index, ..condition }).collect::<Vec<_>>());
-    let names = prop::collection::vec(prop::sample::select(CALLS.to_vec()), 1..6);
+        .prop_map(|conditions| conditions.into_iter().map(|(index, condition)| Condition { index, ..condition }).collect::<Vec<_>>());
+    let names = prop::collection::vec(prop::sample::select(SAMPLE_SYSCALLS.to_vec()), 1..6);
     let rule = (names, args).prop_map(|(names, args)| Rule {
         names: names.into_iter().map(str::to_owned).collect(),
         action: Action::Allow,
@@ -265,14 +265,14 @@ fn any_seccomp() -> impl Strategy<Value = Seccomp> {
     });
     let architectures = prop::sample::subsequence(Arch::ALL.to_vec(), 0..=2);
     (architectures, prop::collection::vec(rule, 0..8)).prop_map(|(architectures, syscalls)| Seccomp {
-        default_action: DefaultAction::Refuse,
+        default_action: DefaultAction::Errno,
         architectures,
         syscalls,
     })
 }
 
 /// Calls that random profiles and programs are about.
-const CALLS: [&str; 12] = [
+const SAMPLE_SYSCALLS: [&str; 12] = [
     "read",
     "write",
     "socket",

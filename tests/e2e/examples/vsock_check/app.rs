@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 /// Speaks first, echoes to the end, then says in eight bytes how much that was.
 pub(super) const ECHO: u16 = 8080;
 /// Speaks first and ends its side at once, then counts what still comes.
-pub(super) const ENDS_FIRST: u16 = 8081;
+pub(super) const HALF_CLOSE: u16 = 8081;
 /// Declared to the relay, but nobody listens.
 pub(super) const CLOSED: u16 = 8082;
 /// Not declared to the relay, though somebody listens.
@@ -20,23 +20,23 @@ pub(super) const GREETING: &[u8] = b"the app speaks first\n";
 /// The running app.
 pub(super) struct Apps {
     /// How much each connection of [`ENDS_FIRST`] still sent.
-    pub(super) counted: mpsc::UnboundedReceiver<usize>,
+    pub(super) byte_counts: mpsc::UnboundedReceiver<usize>,
 }
 
 /// Starts every part of it.
 pub(super) async fn start() -> std::io::Result<Apps> {
-    let (count, counted) = mpsc::unbounded_channel();
+    let (count_tx, byte_counts) = mpsc::unbounded_channel();
     serve(ECHO, |stream| async move { echo(stream).await }).await?;
     serve(UNDECLARED, |stream| async move { echo(stream).await }).await?;
-    serve(ENDS_FIRST, move |stream| {
-        let count = count.clone();
-        async move { end_first(stream, &count).await }
+    serve(HALF_CLOSE, move |stream| {
+        let count_tx = count_tx.clone();
+        async move { half_close_then_count(stream, &count_tx).await }
     })
     .await?;
-    Ok(Apps { counted })
+    Ok(Apps { byte_counts })
 }
 
-async fn serve<F, W>(port: u16, each: F) -> std::io::Result<()>
+async fn serve<F, W>(port: u16, handler: F) -> std::io::Result<()>
 where
     F: Fn(TcpStream) -> W + Send + 'static,
     W: Future<Output = std::io::Result<()>> + Send + 'static,
@@ -44,7 +44,7 @@ where
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(each(stream));
+            tokio::spawn(handler(stream));
         }
     });
     Ok(())
@@ -58,12 +58,12 @@ async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
     write.shutdown().await
 }
 
-async fn end_first(mut stream: TcpStream, count: &mpsc::UnboundedSender<usize>) -> std::io::Result<()> {
+async fn half_close_then_count(mut stream: TcpStream, count_tx: &mpsc::UnboundedSender<usize>) -> std::io::Result<()> {
     stream.write_all(GREETING).await?;
     stream.shutdown().await?;
-    let mut rest = Vec::new();
-    stream.read_to_end(&mut rest).await?;
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received).await?;
     // Fails only when the checks have ended.
-    let _ = count.send(rest.len());
+    let _ = count_tx.send(received.len());
     Ok(())
 }

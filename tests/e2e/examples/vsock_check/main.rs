@@ -22,13 +22,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use self::arrivals::Arrivals;
-use self::stand::{HOST_PORT, Stand};
+use self::arrivals::GuestAcceptor;
+use self::stand::{HOST_PORT, Fixture};
 
 /// Word on the kernel's command line without which nothing is tried: AF_VSOCK of a real machine is not ours to open.
-const PERMISSION: &str = "nova.vsock_check";
+const OPT_IN_PARAM: &str = "nova.vsock_check";
 /// Longest time for one check, under an emulator beside a busy compiler.
-const LIMIT: Duration = Duration::from_secs(90);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn main() -> ExitCode {
     match run() {
@@ -44,38 +44,38 @@ fn main() -> ExitCode {
 /// Runs every check; whether all of them hold.
 fn run() -> anyhow::Result<bool> {
     let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
-    if !command_line.split_whitespace().any(|word| word == PERMISSION) {
+    if !command_line.split_whitespace().any(|param| param == OPT_IN_PARAM) {
         bail!("this runs only in the virtual machine that `cargo test -p nova-e2e --test vsock` boots");
     }
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_all())
 }
 
 async fn run_all() -> anyhow::Result<bool> {
-    let stand = Stand::from_environment()?;
+    let fixture = Fixture::from_environment()?;
     let apps = app::start().await?;
-    let mut arrivals = Arrivals::listen(HOST_PORT, stand.table())?;
-    let mut report = Report::default();
-    from_guest::checks(&mut report, &stand, &mut arrivals).await;
-    to_guest::checks(&mut report, &stand, apps).await;
-    whole::checks(&mut report, &stand).await;
+    let mut acceptor = GuestAcceptor::listen(HOST_PORT, fixture.table())?;
+    let mut report = Reporter::default();
+    from_guest::checks(&mut report, &fixture, &mut acceptor).await;
+    to_guest::checks(&mut report, &fixture, apps).await;
+    whole::checks(&mut report, &fixture).await;
     println!("{}", serde_json::json!({"done": report.checks, "failed": report.failed}));
     Ok(report.failed == 0)
 }
 
 /// What a check found out, for people.
-type Outcome = anyhow::Result<String>;
+type CheckResult = anyhow::Result<String>;
 
 /// Says what each check showed, as soon as it is known.
 #[derive(Default)]
-struct Report {
+struct Reporter {
     checks: usize,
     failed: usize,
 }
 
-impl Report {
-    async fn check(&mut self, name: &str, what: impl Future<Output = Outcome>) {
+impl Reporter {
+    async fn check(&mut self, name: &str, future: impl Future<Output = CheckResult>) {
         let start = Instant::now();
-        let outcome = tokio::time::timeout(LIMIT, what).await.unwrap_or_else(|_| bail!("not done within {LIMIT:?}"));
+        let outcome = tokio::time::timeout(CHECK_TIMEOUT, future).await.unwrap_or_else(|_| bail!("not done within {CHECK_TIMEOUT:?}"));
         self.checks += 1;
         self.failed += usize::from(outcome.is_err());
         let (ok, detail) = match outcome {

@@ -9,7 +9,7 @@ use nova_model::{Backend, Guest, HealthPlan, Limits, State, Workload};
 use nova_proto::ids::{BootToken, PodUid, SpiffeId, TenantId, WorkloadId};
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
-use nova_supervisor::net::guest::LinkPorts;
+use nova_supervisor::net::guest::AppConnector;
 
 /// Where the supervisor listens.
 pub(super) const HOST_PORT: u32 = 15001;
@@ -22,17 +22,17 @@ pub(super) const CID_X: u32 = 1;
 /// The guest that x would like to be.
 pub(super) const CID_SERVICE_A: u32 = 42;
 /// A guest that does not exist.
-pub(super) const CID_NOBODY: u32 = 4242;
+pub(super) const CID_UNKNOWN: u32 = 4242;
 
 /// The two endpoints.
-pub(super) struct Stand {
+pub(super) struct Fixture {
     /// Of the guest that this machine plays.
     pub(super) x: EndpointSpec,
     /// Of the other guest.
     pub(super) service_a: EndpointSpec,
 }
 
-impl Stand {
+impl Fixture {
     /// The boot token is the one that nova-init gave the relay.
     pub(super) fn from_environment() -> anyhow::Result<Self> {
         let hex = std::env::var("NOVA_CHECK_TOKEN").context("NOVA_CHECK_TOKEN")?;
@@ -54,14 +54,14 @@ impl Stand {
     }
 
     /// The guest x on another CID.
-    pub(super) fn x_at(&self, cid: u32) -> EndpointSpec {
+    pub(super) fn x_with_cid(&self, cid: u32) -> EndpointSpec {
         self.x.clone().with_guest(Guest { backend: Backend::Vsock { cid }, ..self.x.guest.clone() })
     }
 }
 
 /// Relays on `guest_port`; hybrid sockets are nowhere.
-pub(super) fn relay_on(guest_port: u32) -> LinkPorts {
-    LinkPorts { root: PathBuf::from("/nonexistent"), guest_port, sockets: Arc::default() }
+pub(super) fn connector_for(guest_port: u32) -> AppConnector {
+    AppConnector { root: PathBuf::from("/nonexistent"), guest_port, sockets: Arc::default() }
 }
 
 fn spec(name: &str, cid: u32, ip: &str, boot_token: BootToken) -> anyhow::Result<EndpointSpec> {

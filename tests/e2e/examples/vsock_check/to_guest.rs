@@ -7,10 +7,10 @@ use anyhow::{Context, bail, ensure};
 use nix::errno::Errno;
 use nova_daemon::guest::{DialError, GuestStream};
 use nova_model::{Guest, PortTarget};
-use nova_proto::hello::Status;
+use nova_proto::hello::HelloStatus;
 use nova_proto::ids::BootToken;
 use nova_proto::link::CONFIG_PORT;
-use nova_proto::push::encode_head;
+use nova_proto::push::encode_header;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::net::guest::OpenError;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -18,58 +18,58 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio_vsock::{VsockAddr, VsockStream};
 
-use crate::app::{Apps, CLOSED, ECHO, ENDS_FIRST, GREETING, UNDECLARED};
-use crate::stand::{CID_NOBODY, CID_X, GUEST_PORT, Stand, UNUSED_PORT, relay_on};
-use crate::{Outcome, Report};
+use crate::app::{Apps, CLOSED, ECHO, HALF_CLOSE, GREETING, UNDECLARED};
+use crate::stand::{CID_UNKNOWN, CID_X, GUEST_PORT, Fixture, UNUSED_PORT, connector_for};
+use crate::{CheckResult, Reporter};
 
 /// Bytes each way.
-const VOLUME: usize = 8 << 20;
+const TRANSFER_LEN: usize = 8 << 20;
 /// Connections at once.
-const BURST: usize = 200;
+const BURST_CONNECTIONS: usize = 200;
 /// Guest port of the relay that waits for CID 2.
 const STRICT_PORT: u32 = 15090;
 
-pub(super) async fn checks(report: &mut Report, stand: &Stand, mut apps: Apps) {
+pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut apps: Apps) {
     report
-        .check("a port that the guest does not declare is absent", answer(&stand.x, UNDECLARED, Status::Absent))
+        .check("a port that the guest does not declare is absent", expect_status(&fixture.x, UNDECLARED, HelloStatus::Absent))
         .await;
-    report.check("a port on which the app does not listen is refused", answer(&stand.x, CLOSED, Status::Refused)).await;
-    let stale = stand.x.clone().with_guest(Guest { boot_token: BootToken([0x33; 16]), ..stand.x.guest.clone() });
-    report.check("a wrong boot token is denied", answer(&stale, ECHO, Status::Denied)).await;
-    report.check("a relay closes a peer that is not its host", strict_relay(stand)).await;
+    report.check("a port on which the app does not listen is refused", expect_status(&fixture.x, CLOSED, HelloStatus::Refused)).await;
+    let stale = fixture.x.clone().with_guest(Guest { boot_token: BootToken([0x33; 16]), ..fixture.x.guest.clone() });
+    report.check("a wrong boot token is denied", expect_status(&stale, ECHO, HelloStatus::Denied)).await;
+    report.check("a relay closes a peer that is not its host", relay_rejects_non_host(fixture)).await;
     report
-        .check("a guest that waits for its configuration takes none that is not its host's", strict_inbox(stand))
+        .check("a guest that waits for its configuration takes none that is not its host's", init_rejects_non_host_config(fixture))
         .await;
-    let unused = refused_at_once(UNUSED_PORT, CID_X, stand, Errno::ECONNRESET);
+    let unused = fails_immediately(UNUSED_PORT, CID_X, fixture, Errno::ECONNRESET);
     report.check("a port on which no relay listens fails at once", unused).await;
-    let nobody = refused_at_once(GUEST_PORT, CID_NOBODY, stand, Errno::ENODEV);
-    report.check("a CID that no guest has fails at once", nobody).await;
-    report.check("the server speaks first and 8 MiB go each way, then the end", echo(stand)).await;
-    report.check("the app ends its side first and still gets everything", app_ends_first(stand, &mut apps)).await;
-    report.check("200 connections at once are all served", burst(stand)).await;
+    let unknown_cid = fails_immediately(GUEST_PORT, CID_UNKNOWN, fixture, Errno::ENODEV);
+    report.check("a CID that no guest has fails at once", unknown_cid).await;
+    report.check("the server speaks first and 8 MiB go each way, then the end", echo(fixture)).await;
+    report.check("the app ends its side first and still gets everything", app_half_closes(fixture, &mut apps)).await;
+    report.check("200 connections at once are all served", burst(fixture)).await;
 }
 
-async fn answer(spec: &EndpointSpec, port: u16, wanted: Status) -> Outcome {
-    match relay_on(GUEST_PORT).open(spec, &PortTarget::Tcp(port)).await {
-        Err(OpenError::Guest(DialError::Status(status))) if status == wanted => Ok(format!("{status:?}")),
+async fn expect_status(spec: &EndpointSpec, port: u16, expected: HelloStatus) -> CheckResult {
+    match connector_for(GUEST_PORT).open(spec, &PortTarget::Tcp(port)).await {
+        Err(OpenError::Guest(DialError::Status(status))) if status == expected => Ok(format!("{status:?}")),
         Err(error) => Err(error.into()),
         Ok(_) => bail!("opened"),
     }
 }
 
-async fn dial(stand: &Stand, port: u16) -> anyhow::Result<GuestStream> {
-    let mut stream = relay_on(GUEST_PORT).open(&stand.x, &PortTarget::Tcp(port)).await?;
+async fn dial(fixture: &Fixture, port: u16) -> anyhow::Result<GuestStream> {
+    let mut stream = connector_for(GUEST_PORT).open(&fixture.x, &PortTarget::Tcp(port)).await?;
     let mut greeting = [0; GREETING.len()];
     stream.read_exact(&mut greeting).await.context("the app's first bytes")?;
     ensure!(greeting == GREETING, "greeted with {greeting:?}");
     Ok(stream)
 }
 
-async fn echo(stand: &Stand) -> Outcome {
-    let stream = dial(stand, ECHO).await?;
+async fn echo(fixture: &Fixture) -> CheckResult {
+    let stream = dial(fixture, ECHO).await?;
     let (mut read, mut write) = tokio::io::split(stream);
-    let sent: Vec<u8> = (0..=250).cycle().take(VOLUME).collect();
-    let mut received = Vec::with_capacity(VOLUME + 8);
+    let sent: Vec<u8> = (0..=250).cycle().take(TRANSFER_LEN).collect();
+    let mut received = Vec::with_capacity(TRANSFER_LEN + 8);
     let start = Instant::now();
     tokio::try_join!(
         async {
@@ -78,27 +78,27 @@ async fn echo(stand: &Stand) -> Outcome {
         },
         read.read_to_end(&mut received)
     )?;
-    let count = received.split_off(VOLUME.min(received.len()));
+    let count = received.split_off(TRANSFER_LEN.min(received.len()));
     ensure!(received == sent, "{} bytes came back, or other ones", received.len());
-    ensure!(count == (VOLUME as u64).to_be_bytes(), "after our end came {count:?}");
-    Ok(format!("{VOLUME} bytes each way in {:?}", start.elapsed()))
+    ensure!(count == (TRANSFER_LEN as u64).to_be_bytes(), "after our end came {count:?}");
+    Ok(format!("{TRANSFER_LEN} bytes each way in {:?}", start.elapsed()))
 }
 
-async fn app_ends_first(stand: &Stand, apps: &mut Apps) -> Outcome {
-    let mut stream = dial(stand, ENDS_FIRST).await?;
+async fn app_half_closes(fixture: &Fixture, apps: &mut Apps) -> CheckResult {
+    let mut stream = dial(fixture, HALF_CLOSE).await?;
     ensure!(stream.read(&mut [0]).await? == 0, "no end came");
-    stream.write_all(&vec![7; VOLUME]).await?;
+    stream.write_all(&vec![7; TRANSFER_LEN]).await?;
     stream.shutdown().await?;
-    let counted = apps.counted.recv().await.context("the app is gone")?;
-    ensure!(counted == VOLUME, "the app got {counted} bytes");
-    Ok(format!("{counted} bytes after the app's end"))
+    let received = apps.byte_counts.recv().await.context("the app is gone")?;
+    ensure!(received == TRANSFER_LEN, "the app got {received} bytes");
+    Ok(format!("{received} bytes after the app's end"))
 }
 
-async fn burst(stand: &Stand) -> Outcome {
+async fn burst(fixture: &Fixture) -> CheckResult {
     let mut dials = JoinSet::new();
-    for _ in 0..BURST {
-        let spec = stand.x.clone();
-        dials.spawn(async move { relay_on(GUEST_PORT).open(&spec, &PortTarget::Tcp(ECHO)).await });
+    for _ in 0..BURST_CONNECTIONS {
+        let spec = fixture.x.clone();
+        dials.spawn(async move { connector_for(GUEST_PORT).open(&spec, &PortTarget::Tcp(ECHO)).await });
     }
     let mut streams = Vec::new();
     while let Some(opened) = dials.join_next().await {
@@ -113,14 +113,14 @@ async fn burst(stand: &Stand) -> Outcome {
 }
 
 /// Checks the errno, which distinguishes an immediate refusal from the kernel's connect timeout.
-async fn refused_at_once(port: u32, cid: u32, stand: &Stand, wanted: Errno) -> Outcome {
+async fn fails_immediately(port: u32, cid: u32, fixture: &Fixture, expected: Errno) -> CheckResult {
     let start = Instant::now();
-    let opened = relay_on(port).open(&stand.x_at(cid), &PortTarget::Tcp(ECHO)).await;
-    let took = start.elapsed();
+    let opened = connector_for(port).open(&fixture.x_with_cid(cid), &PortTarget::Tcp(ECHO)).await;
+    let elapsed = start.elapsed();
     match opened {
         Err(OpenError::Guest(DialError::Transport(error))) => {
-            ensure!(error.raw_os_error() == Some(wanted as i32), "{error}");
-            Ok(format!("{wanted} after {took:?}"))
+            ensure!(error.raw_os_error() == Some(expected as i32), "{error}");
+            Ok(format!("{expected} after {elapsed:?}"))
         }
         Err(error) => Err(error.into()),
         Ok(_) => bail!("opened"),
@@ -128,9 +128,9 @@ async fn refused_at_once(port: u32, cid: u32, stand: &Stand, wanted: Errno) -> O
 }
 
 /// Everything fits but the caller: the loopback is CID 1, and this relay waits for CID 2.
-async fn strict_relay(stand: &Stand) -> Outcome {
-    let _relay = start_strict_relay(&stand.x).await?;
-    match relay_on(STRICT_PORT).open(&stand.x, &PortTarget::Tcp(ECHO)).await {
+async fn relay_rejects_non_host(fixture: &Fixture) -> CheckResult {
+    let _relay = start_strict_relay(&fixture.x).await?;
+    match connector_for(STRICT_PORT).open(&fixture.x, &PortTarget::Tcp(ECHO)).await {
         Err(OpenError::Guest(DialError::Transport(error))) => {
             use std::io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
             let closed = [UnexpectedEof, ConnectionReset, BrokenPipe, NotConnected].contains(&error.kind());
@@ -143,28 +143,28 @@ async fn strict_relay(stand: &Stand) -> Outcome {
 }
 
 /// A configuration without a mistake, from the loopback: CID 1, and a guest takes that of CID 2 alone.
-async fn strict_inbox(stand: &Stand) -> Outcome {
+async fn init_rejects_non_host_config(fixture: &Fixture) -> CheckResult {
     let mut init = Command::new("/init")
         .args(["--config", &format!("vsock:{CONFIG_PORT}")])
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .context("nova-init as a service")?;
-    let mut said = BufReader::new(init.stderr.take().context("a pipe")?).lines();
-    let first = said.next_line().await?.context("it ended")?;
-    ensure!(first.contains("waits for its configuration"), "it says {first:?}");
+    let mut stderr_lines = BufReader::new(init.stderr.take().context("a pipe")?).lines();
+    let first_line = stderr_lines.next_line().await?.context("it ended")?;
+    ensure!(first_line.contains("waits for its configuration"), "it says {first_line:?}");
     let config = serde_json::json!({
-        "workload": "x", "workload_ip": "10.64.3.11", "boot_token": hex::encode(stand.x.guest.boot_token.0),
+        "workload": "x", "workload_ip": "10.64.3.11", "boot_token": hex::encode(fixture.x.guest.boot_token.0),
         "link": {"vsock": {"host_cid": 2}}, "host_ports": [UNUSED_PORT], "guest_port": STRICT_PORT, "framed": false,
         "proxy_port": 3129, "relay_uid": 64001, "at_end": "exit",
     });
     let config = config.to_string();
     let mut stream = VsockStream::connect(VsockAddr::new(CID_X, CONFIG_PORT)).await.context("dialling")?;
     // It may be closed before everything is written.
-    let _ = stream.write_all(&[&encode_head(config.len())?[..], config.as_bytes()].concat()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    ensure!(answer.is_empty(), "it answered {answer:?}");
+    let _ = stream.write_all(&[&encode_header(config.len())?[..], config.as_bytes()].concat()).await;
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    ensure!(response.is_empty(), "it answered {response:?}");
     ensure!(init.try_wait()?.is_none(), "it does not wait any more");
     Ok("closed without an answer, and it still waits".into())
 }

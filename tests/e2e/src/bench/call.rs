@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use nova_proto::hello::{Hello, Kind};
+use nova_proto::hello::{Hello, HelloKind};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 /// Longest head of an answer to CONNECT.
-const HEAD_MAX: usize = 4096;
+const MAX_HEAD_LEN: usize = 4096;
 
 /// A connection, whatever it is made of.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -20,7 +20,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// Where the proxy is.
 #[derive(Clone)]
-pub(super) enum Link {
+pub(super) enum Transport {
     Tcp(SocketAddr),
     Unix(PathBuf),
     /// The hybrid socket of a guest: a hello goes first, as from the guest's relay.
@@ -39,21 +39,21 @@ pub(super) enum Tunnel {
 
 /// What a caller does.
 #[derive(Clone)]
-pub(super) struct Call {
-    pub(super) link: Link,
+pub(super) struct Target {
+    pub(super) transport: Transport,
     pub(super) tunnel: Option<Tunnel>,
     pub(super) tls: Option<(ServerName<'static>, TlsConnector)>,
     pub(super) request: Arc<str>,
 }
 
-impl Call {
+impl Target {
     /// A connection to the app, or to a proxy that reads the requests.
     pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Stream>> {
-        let mut stream = self.link.open(Kind::Proxy).await?;
+        let mut stream = self.transport.open(HelloKind::Proxy).await?;
         match &self.tunnel {
             None => {}
-            Some(Tunnel::Connect(target)) => connect(&mut stream, target).await?,
-            Some(Tunnel::Socks(host, port)) => socks(&mut stream, host, *port).await?,
+            Some(Tunnel::Connect(target)) => http_connect(&mut stream, target).await?,
+            Some(Tunnel::Socks(host, port)) => socks5_connect(&mut stream, host, *port).await?,
         }
         Ok(match &self.tls {
             None => stream,
@@ -62,13 +62,13 @@ impl Call {
     }
 
     /// The same with another request.
-    pub(super) fn saying(&self, request: &str) -> Self {
+    pub(super) fn with_request(&self, request: &str) -> Self {
         Self { request: request.into(), ..self.clone() }
     }
 }
 
-impl Link {
-    pub(super) async fn open(&self, kind: Kind) -> anyhow::Result<Box<dyn Stream>> {
+impl Transport {
+    pub(super) async fn open(&self, kind: HelloKind) -> anyhow::Result<Box<dyn Stream>> {
         Ok(match self {
             Self::Tcp(addr) => {
                 let tcp = TcpStream::connect(addr).await?;
@@ -87,19 +87,19 @@ impl Link {
 }
 
 /// RFC 9110, section 9.3.6.
-async fn connect(stream: &mut Box<dyn Stream>, target: &str) -> anyhow::Result<()> {
+async fn http_connect(stream: &mut Box<dyn Stream>, target: &str) -> anyhow::Result<()> {
     stream.write_all(format!("CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n\r\n").as_bytes()).await?;
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {
         // Nobody speaks before us, so nothing of the tunnel can be read here.
-        ensure!(stream.read_buf(&mut head).await? > 0 && head.len() < HEAD_MAX, "no answer to CONNECT");
+        ensure!(stream.read_buf(&mut head).await? > 0 && head.len() < MAX_HEAD_LEN, "no answer to CONNECT");
     }
     ensure!(head.starts_with(b"HTTP/1.1 200 "), "CONNECT: {}", String::from_utf8_lossy(&head));
     Ok(())
 }
 
 /// RFC 1928, without authentication.
-async fn socks(stream: &mut Box<dyn Stream>, host: &str, port: u16) -> anyhow::Result<()> {
+async fn socks5_connect(stream: &mut Box<dyn Stream>, host: &str, port: u16) -> anyhow::Result<()> {
     stream.write_all(&[5, 1, 0]).await?;
     let mut method = [0; 2];
     stream.read_exact(&mut method).await?;
@@ -108,8 +108,8 @@ async fn socks(stream: &mut Box<dyn Stream>, host: &str, port: u16) -> anyhow::R
     let request = [&[5, 1, 0, 3, length], host.as_bytes(), &port.to_be_bytes()].concat();
     stream.write_all(&request).await?;
     // With an address of IPv4, which is what both of us have.
-    let mut answer = [0; 10];
-    stream.read_exact(&mut answer).await?;
-    ensure!(answer[..4] == [5, 0, 0, 1], "SOCKS5: {answer:?}");
+    let mut reply = [0; 10];
+    stream.read_exact(&mut reply).await?;
+    ensure!(reply[..4] == [5, 0, 0, 1], "SOCKS5: {reply:?}");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! What is measured: cases, and the ways through the proxies that are compared in each.
 
-use super::call::Call;
+use super::call::Target;
 
 /// Something that callers do.
 pub(super) struct Case {
@@ -8,7 +8,7 @@ pub(super) struct Case {
     pub(super) id: &'static str,
     pub(super) title: &'static str,
     /// Callers at once.
-    pub(super) callers: usize,
+    pub(super) clients: usize,
     pub(super) pattern: Pattern,
     /// The first is what the others are compared with.
     pub(super) rows: Vec<Row>,
@@ -18,9 +18,9 @@ pub(super) struct Case {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pattern {
     /// One request after the other on each connection.
-    Keep,
+    KeepAlive,
     /// A connection for every request.
-    Once,
+    ConnectionPerRequest,
     /// Answers without end, by the MiB.
     Download,
     /// Bodies without end, by the MiB.
@@ -34,27 +34,27 @@ pub(super) struct Row {
     pub(super) proxy: usize,
     /// Whether muxer and relay are on the way.
     pub(super) relayed: bool,
-    pub(super) call: Call,
+    pub(super) target: Target,
     /// What must be refused on the same way, and how.
-    pub(super) refused: Vec<(Call, Refused)>,
+    pub(super) denied: Vec<(Target, Denial)>,
     /// The audit lines of which there must be one for everything that is counted: their `kind`.
-    pub(super) audited: Option<&'static str>,
+    pub(super) audit_kind: Option<&'static str>,
 }
 
 /// What a refusal looks like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum Denial {
     /// 403, or the end of the connection.
-    Somehow,
+    ForbiddenOrClosed,
     /// No answer: the connection is not made.
-    Unconnected,
+    ConnectFails,
 }
 
 impl Pattern {
     /// What the columns count.
     pub(super) fn unit(self) -> &'static str {
         match self {
-            Self::Keep | Self::Once => "request",
+            Self::KeepAlive | Self::ConnectionPerRequest => "request",
             Self::Download | Self::Upload => "MiB",
         }
     }

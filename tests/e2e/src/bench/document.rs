@@ -4,43 +4,43 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::What;
+use super::Suite;
 
-const SECTIONS: [What; 3] = [What::Ingress, What::Egress, What::Syscalls];
+const SECTIONS: [Suite; 3] = [Suite::Ingress, Suite::Egress, Suite::Syscalls];
 
 /// Puts `section` in the place of what the file says about `what`.
-pub(super) fn put(file: &Path, what: What, section: &str) -> anyhow::Result<()> {
+pub(super) fn write_section(file: &Path, suite: Suite, section: &str) -> anyhow::Result<()> {
     let old = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read?,
     };
-    Ok(fs::write(file, with(&old, what, section))?)
+    Ok(fs::write(file, replace_section(&old, suite, section))?)
 }
 
-fn with(old: &str, what: What, section: &str) -> String {
+fn replace_section(old: &str, suite: Suite, section: &str) -> String {
     let mut text =
         "# Benchmarks\n\nEach section is written by its command; run it on your machine rather than believe these.\n"
             .to_owned();
-    for one in SECTIONS {
-        let body = if one == what { Some(section) } else { body(old, one) };
+    for candidate in SECTIONS {
+        let body = if candidate == suite { Some(section) } else { section_body(old, candidate) };
         if let Some(body) = body {
-            text.push_str(&format!("\n{}\n\n{}\n", heading(one), body.trim()));
+            text.push_str(&format!("\n{}\n\n{}\n", heading(candidate), body.trim()));
         }
     }
     text
 }
 
-fn heading(what: What) -> &'static str {
-    match what {
-        What::Ingress => "## `cargo xtask bench ingress`",
-        What::Egress => "## `cargo xtask bench egress`",
-        What::Syscalls => "## `cargo xtask bench syscalls`",
+fn heading(suite: Suite) -> &'static str {
+    match suite {
+        Suite::Ingress => "## `cargo xtask bench ingress`",
+        Suite::Egress => "## `cargo xtask bench egress`",
+        Suite::Syscalls => "## `cargo xtask bench syscalls`",
     }
 }
 
 /// What stands under the heading, up to the next one of its kind.
-fn body(text: &str, what: What) -> Option<&str> {
-    let (_, rest) = text.split_once(&format!("{}\n", heading(what)))?;
+fn section_body(text: &str, suite: Suite) -> Option<&str> {
+    let (_, rest) = text.split_once(&format!("{}\n", heading(suite)))?;
     Some(rest.split_once("\n## ").map_or(rest, |(body, _)| body))
 }
 
@@ -49,15 +49,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bench_writes_its_own_section_and_leaves_the_other_alone() {
-        let first = with("", What::Egress, "- egress 1\n\n### table\n");
-        let both = with(&first, What::Ingress, "- ingress 1\n");
+    fn replaces_only_own_section() {
+        let first = replace_section("", Suite::Egress, "- egress 1\n\n### table\n");
+        let both = replace_section(&first, Suite::Ingress, "- ingress 1\n");
         assert!(both.find("- ingress 1") < both.find("- egress 1\n\n### table"), "{both}");
-        let again = with(&both, What::Egress, "- egress 2\n");
+        let updated = replace_section(&both, Suite::Egress, "- egress 2\n");
         assert!(
-            again.contains("- ingress 1\n") && again.contains("- egress 2\n") && !again.contains("egress 1"),
-            "{again}"
+            updated.contains("- ingress 1\n") && updated.contains("- egress 2\n") && !updated.contains("egress 1"),
+            "{updated}"
         );
-        assert_eq!(with(&again, What::Egress, "- egress 2\n"), again);
+        assert_eq!(replace_section(&updated, Suite::Egress, "- egress 2\n"), updated);
     }
 }

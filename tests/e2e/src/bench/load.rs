@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use tokio::task::JoinSet;
 
-use super::call::Call;
-use super::caller::{Caller, in_time};
-use super::case::{Case, Pattern, Refused, Row};
+use super::call::Target;
+use super::caller::{Client, with_timeout};
+use super::case::{Case, Pattern, Denial, Row};
 use super::stand::Proxy;
-use super::upstream::LARGE;
+use super::upstream::LARGE_BODY_LEN;
 use super::usage;
 
 /// Threads of the load generator.
-const THREADS: usize = 2;
+const LOAD_THREADS: usize = 2;
 /// Everybody is connected and warm by then.
 const WARM_UP: Duration = Duration::from_millis(700);
 /// Connections that are opened at a time when many are only held.
-const OPENED_AT_ONCE: usize = 50;
+const CONNECT_BATCH_SIZE: usize = 50;
 
 /// One measurement of one way.
 pub(super) struct Sample {
@@ -48,8 +48,8 @@ impl Sample {
     }
 
     pub(super) fn percentile_ms(&self, percent: usize) -> f64 {
-        let at = (self.latencies.len() * percent / 100).min(self.latencies.len().saturating_sub(1));
-        f64::from(self.latencies.get(at).copied().unwrap_or(0)) / 1000.0
+        let index = (self.latencies.len() * percent / 100).min(self.latencies.len().saturating_sub(1));
+        f64::from(self.latencies.get(index).copied().unwrap_or(0)) / 1000.0
     }
 }
 
@@ -61,121 +61,121 @@ struct Window {
 }
 
 #[derive(Default)]
-struct Counted {
+struct Stats {
     latencies: Vec<u32>,
     errors: u64,
     last_error: Option<anyhow::Error>,
 }
 
 /// Measures one way once.
-pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, seconds: Duration) -> anyhow::Result<Sample> {
-    let (call, pattern) = (Arc::new(row.call.clone()), case.pattern);
+pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, duration: Duration) -> anyhow::Result<Sample> {
+    let (target, pattern) = (Arc::new(row.target.clone()), case.pattern);
     let start = Instant::now() + WARM_UP;
-    let window = Window { start, end: start + seconds };
+    let window = Window { start, end: start + duration };
     let relay_pids = if row.relayed { proxy.relay_pids.as_slice() } else { &[] };
-    let threads: Vec<_> = (0..THREADS.min(case.callers))
+    let threads: Vec<_> = (0..LOAD_THREADS.min(case.clients))
         .map(|thread| {
-            let call = Arc::clone(&call);
-            let callers = (case.callers + thread) / THREADS.min(case.callers);
-            std::thread::spawn(move || drive(&call, pattern, callers, window))
+            let target = Arc::clone(&target);
+            let clients = (case.clients + thread) / LOAD_THREADS.min(case.clients);
+            std::thread::spawn(move || drive(&target, pattern, clients, window))
         })
         .collect();
     std::thread::sleep(window.start.saturating_duration_since(Instant::now()));
-    let (from, cpu, relay) = (Instant::now(), usage::cpu(&proxy.pids)?, usage::cpu(relay_pids)?);
+    let (measured_from, cpu, relay) = (Instant::now(), usage::cpu_time(&proxy.pids)?, usage::cpu_time(relay_pids)?);
     std::thread::sleep(window.end.saturating_duration_since(Instant::now()));
-    let cpu = usage::cpu(&proxy.pids)?.saturating_sub(cpu);
-    let relay_cpu = usage::cpu(relay_pids)?.saturating_sub(relay);
-    let seconds = from.elapsed().as_secs_f64();
+    let cpu = usage::cpu_time(&proxy.pids)?.saturating_sub(cpu);
+    let relay_cpu = usage::cpu_time(relay_pids)?.saturating_sub(relay);
+    let seconds = measured_from.elapsed().as_secs_f64();
     let memory_kb = usage::memory_kb(&proxy.pids)?;
-    let mut all = Counted::default();
+    let mut total = Stats::default();
     for thread in threads {
-        let counted = thread.join().map_err(|_| anyhow::anyhow!("a thread of the load generator broke"))??;
-        all.take(counted);
+        let stats = thread.join().map_err(|_| anyhow::anyhow!("a thread of the load generator broke"))??;
+        total.merge(stats);
     }
-    if all.latencies.is_empty() {
-        let error = all.last_error.unwrap_or_else(|| anyhow::anyhow!("no answer in {seconds:.1} s"));
+    if total.latencies.is_empty() {
+        let error = total.last_error.unwrap_or_else(|| anyhow::anyhow!("no answer in {seconds:.1} s"));
         return Err(error.context("not a single answer"));
     }
-    all.latencies.sort_unstable();
-    let count = all.latencies.len() as u64;
-    Ok(Sample { count, errors: all.errors, seconds, cpu, relay_cpu, memory_kb, latencies: all.latencies })
+    total.latencies.sort_unstable();
+    let count = total.latencies.len() as u64;
+    Ok(Sample { count, errors: total.errors, seconds, cpu, relay_cpu, memory_kb, latencies: total.latencies })
 }
 
-fn drive(call: &Arc<Call>, pattern: Pattern, callers: usize, window: Window) -> anyhow::Result<Counted> {
+fn drive(target: &Arc<Target>, pattern: Pattern, clients: usize, window: Window) -> anyhow::Result<Stats> {
     block_on(async {
         let mut tasks = JoinSet::new();
-        for _ in 0..callers {
-            tasks.spawn(keep_calling(Arc::clone(call), pattern, window));
+        for _ in 0..clients {
+            tasks.spawn(run_client(Arc::clone(target), pattern, window));
         }
-        let mut all = Counted::default();
-        while let Some(counted) = tasks.join_next().await {
-            all.take(counted?);
+        let mut total = Stats::default();
+        while let Some(stats) = tasks.join_next().await {
+            total.merge(stats?);
         }
-        Ok(all)
+        Ok(total)
     })
 }
 
-async fn keep_calling(call: Arc<Call>, pattern: Pattern, window: Window) -> Counted {
-    let mut counted = Counted::default();
+async fn run_client(target: Arc<Target>, pattern: Pattern, window: Window) -> Stats {
+    let mut stats = Stats::default();
     while Instant::now() < window.end {
-        if let Err(error) = connection(&call, pattern, window, &mut counted).await {
-            counted.errors += u64::from(Instant::now() < window.end);
-            counted.last_error = Some(error);
+        if let Err(error) = run_connection(&target, pattern, window, &mut stats).await {
+            stats.errors += u64::from(Instant::now() < window.end);
+            stats.last_error = Some(error);
             // So that a proxy that is down does not turn into a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    counted
+    stats
 }
 
 /// One connection: until the end, or for one request.
-async fn connection(call: &Call, pattern: Pattern, window: Window, counted: &mut Counted) -> anyhow::Result<()> {
-    let mut begun = Instant::now();
-    let mut caller = Caller::connect(call).await?;
-    while begun < window.end {
+async fn run_connection(target: &Target, pattern: Pattern, window: Window, stats: &mut Stats) -> anyhow::Result<()> {
+    let mut started = Instant::now();
+    let mut client = Client::connect(target).await?;
+    while started < window.end {
         match pattern {
-            Pattern::Keep | Pattern::Once => {
-                let status = caller.ask(&call.request).await?;
+            Pattern::KeepAlive | Pattern::ConnectionPerRequest => {
+                let status = client.round_trip(&target.request).await?;
                 ensure!(status == 200, "status {status}");
-                counted.add(begun, window);
+                stats.record(started, window);
             }
             Pattern::Download => {
-                let (status, mut left) = in_time(caller.begin(&call.request)).await?;
+                let (status, mut remaining) = with_timeout(client.start_request(&target.request)).await?;
                 ensure!(status == 200, "status {status}");
-                while left > 0 && Instant::now() < window.end {
-                    begun = Instant::now();
-                    in_time(caller.read_body(left.min(LARGE))).await?;
-                    left = left.saturating_sub(LARGE);
-                    counted.add(begun, window);
+                while remaining > 0 && Instant::now() < window.end {
+                    started = Instant::now();
+                    with_timeout(client.read_body(remaining.min(LARGE_BODY_LEN))).await?;
+                    remaining = remaining.saturating_sub(LARGE_BODY_LEN);
+                    stats.record(started, window);
                 }
             }
             Pattern::Upload => {
-                caller.announce(&call.request).await?;
+                client.send_head(&target.request).await?;
                 while Instant::now() < window.end {
-                    begun = Instant::now();
-                    in_time(caller.send_body(LARGE)).await?;
-                    counted.add(begun, window);
+                    started = Instant::now();
+                    with_timeout(client.send_body(LARGE_BODY_LEN)).await?;
+                    stats.record(started, window);
                 }
             }
         }
-        if pattern == Pattern::Once {
+        if pattern == Pattern::ConnectionPerRequest {
             return Ok(());
         }
-        begun = Instant::now();
+        started = Instant::now();
     }
     Ok(())
 }
 
-impl Counted {
+impl Stats {
     /// A call counts where it ends.
-    fn add(&mut self, begun: Instant, window: Window) {
+    fn record(&mut self, started: Instant, window: Window) {
         let now = Instant::now();
         if now >= window.start && now < window.end {
-            self.latencies.push(u32::try_from((now - begun).as_micros()).unwrap_or(u32::MAX));
+            self.latencies.push(u32::try_from((now - started).as_micros()).unwrap_or(u32::MAX));
         }
     }
 
-    fn take(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.latencies.extend(other.latencies);
         self.errors += other.errors;
         self.last_error = other.last_error.or(self.last_error.take());
@@ -183,17 +183,17 @@ impl Counted {
 }
 
 /// A proxy that serves everybody everything is fast for nothing.
-pub(super) fn check(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
-    let one = async |call: &Call| Caller::connect(call).await?.ask(&call.request).await;
+pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
+    let send = async |target: &Target| Client::connect(target).await?.round_trip(&target.request).await;
     block_on(async {
-        if matches!(pattern, Pattern::Keep | Pattern::Once) {
-            let served = one(&row.call).await.context("what the rule allows")?;
-            ensure!(served == 200, "what the rule allows got {served}");
+        if matches!(pattern, Pattern::KeepAlive | Pattern::ConnectionPerRequest) {
+            let status = send(&row.target).await.context("what the rule allows")?;
+            ensure!(status == 200, "what the rule allows got {status}");
         }
-        for (call, how) in &row.refused {
-            match (one(call).await, how) {
-                (Ok(403), Refused::Somehow) | (Err(_), _) => {}
-                (Ok(status), _) => bail!("what no rule allows got {status}: {}", call.request.trim_end()),
+        for (target, denial) in &row.denied {
+            match (send(target).await, denial) {
+                (Ok(403), Denial::ForbiddenOrClosed) | (Err(_), _) => {}
+                (Ok(status), _) => bail!("what no rule allows got {status}: {}", target.request.trim_end()),
             }
         }
         Ok(())
@@ -202,23 +202,23 @@ pub(super) fn check(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
 
 /// Resident memory per connection that was used once and then waits, in kB, and the connections: a proxy keeps what it had of
 /// those that are gone, so that the next ones would seem to cost nothing.
-pub(super) fn idle_memory(proxy: &Proxy, call: &Call, count: usize) -> anyhow::Result<(f64, Vec<Caller>)> {
+pub(super) fn idle_memory(proxy: &Proxy, target: &Target, count: usize) -> anyhow::Result<(f64, Vec<Client>)> {
     block_on(async {
         let before = usage::memory_kb(&proxy.pids)?;
         let mut open = Vec::with_capacity(count);
         while open.len() < count {
             let mut tasks = JoinSet::new();
-            for _ in 0..OPENED_AT_ONCE.min(count - open.len()) {
-                let call = call.clone();
+            for _ in 0..CONNECT_BATCH_SIZE.min(count - open.len()) {
+                let target = target.clone();
                 tasks.spawn(async move {
-                    let mut caller = Caller::connect(&call).await?;
-                    let status = caller.ask(&call.request).await?;
+                    let mut client = Client::connect(&target).await?;
+                    let status = client.round_trip(&target.request).await?;
                     ensure!(status == 200, "status {status}");
-                    anyhow::Ok(caller)
+                    anyhow::Ok(client)
                 });
             }
-            while let Some(caller) = tasks.join_next().await {
-                open.push(caller??);
+            while let Some(client) = tasks.join_next().await {
+                open.push(client??);
             }
         }
         let after = usage::memory_kb(&proxy.pids)?;

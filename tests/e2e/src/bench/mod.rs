@@ -27,15 +27,15 @@ use serde::Serialize;
 
 use case::{Case, Row};
 use load::Sample;
-use stand::Stand;
+use stand::Testbed;
 
 /// Connections that are only held, to see what one costs.
-const IDLE: usize = 1000;
+const IDLE_CONNECTIONS: usize = 1000;
 
 /// What is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-enum What {
+enum Suite {
     /// Calls to a workload, against HAProxy
     Ingress,
     /// Calls of a workload, against Envoy
@@ -49,7 +49,7 @@ enum What {
 pub struct Args {
     /// What to measure
     #[arg(value_enum)]
-    what: What,
+    what: Suite,
     /// Folder of the release binaries
     #[arg(long)]
     bins: PathBuf,
@@ -78,98 +78,98 @@ pub struct Args {
 /// # Errors
 /// When a part does not come up, a proxy serves whom it must not, or nothing could be measured.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let (stand, about) = match args.what {
-        What::Syscalls => return syscalls::run(args),
-        What::Ingress => {
+    let (testbed, description) = match args.what {
+        Suite::Syscalls => return syscalls::run(args),
+        Suite::Ingress => {
             raise_descriptor_limit()?;
-            (ingress::start(&args.bins)?, ingress::ABOUT)
+            (ingress::start(&args.bins)?, ingress::DESCRIPTION)
         }
-        What::Egress => {
+        Suite::Egress => {
             raise_descriptor_limit()?;
-            (egress::start(&args.bins, args.envoy.as_deref().context("--envoy says where it is")?)?, egress::ABOUT)
+            (egress::start(&args.bins, args.envoy.as_deref().context("--envoy says where it is")?)?, egress::DESCRIPTION)
         }
     };
-    compare(args, stand, about).map(|()| ExitCode::SUCCESS)
+    compare(args, testbed, description).map(|()| ExitCode::SUCCESS)
 }
 
 /// Checks that the peers refuse what they must, and measures them.
-fn compare(args: &Args, mut stand: Stand, about: &str) -> anyhow::Result<()> {
-    check(&stand)?;
-    let idle = if args.case.is_none() { idle_memory(&stand)? } else { Vec::new() };
-    let cases = chosen(&mut stand, args.case.as_deref())?;
-    let seconds = Duration::from_secs(args.seconds.max(1));
+fn compare(args: &Args, mut testbed: Testbed, description: &str) -> anyhow::Result<()> {
+    check_enforcement(&testbed)?;
+    let idle = if args.case.is_none() { idle_memory(&testbed)? } else { Vec::new() };
+    let cases = select_cases(&mut testbed, args.case.as_deref())?;
+    let duration = Duration::from_secs(args.seconds.max(1));
     let measured = cases
         .iter()
-        .map(|case| measure(&mut stand, case, args.rounds.max(1), seconds))
+        .map(|case| measure(&mut testbed, case, args.rounds.max(1), duration))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let report = report::Report::new(stand.versions.clone(), &cases, &measured, idle, args)?;
+    let report = report::Report::new(testbed.versions.clone(), &cases, &measured, idle, args)?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
-        println!("{}", report.text());
+        println!("{}", report.to_text());
     }
     if let Some(file) = &args.out {
-        document::put(file, args.what, &report.markdown(about)).with_context(|| file.display().to_string())?;
+        document::write_section(file, args.what, &report.to_markdown(description)).with_context(|| file.display().to_string())?;
         eprintln!("written: {}", file.display());
     }
     Ok(())
 }
 
-fn check(stand: &Stand) -> anyhow::Result<()> {
-    for case in &stand.cases {
+fn check_enforcement(testbed: &Testbed) -> anyhow::Result<()> {
+    for case in &testbed.cases {
         for row in &case.rows {
-            load::check(row, case.pattern).with_context(|| format!("{}, {}", case.title, row.name))?;
+            load::check_enforcement(row, case.pattern).with_context(|| format!("{}, {}", case.title, row.name))?;
         }
         eprintln!("{}: all serve what they must, and refuse what they must", case.title);
     }
     Ok(())
 }
 
-fn chosen(stand: &mut Stand, id: Option<&str>) -> anyhow::Result<Vec<Case>> {
-    let known: Vec<_> = stand.cases.iter().map(|case| case.id).collect();
-    let mut cases = std::mem::take(&mut stand.cases);
+fn select_cases(testbed: &mut Testbed, id: Option<&str>) -> anyhow::Result<Vec<Case>> {
+    let known: Vec<_> = testbed.cases.iter().map(|case| case.id).collect();
+    let mut cases = std::mem::take(&mut testbed.cases);
     cases.retain(|case| id.is_none_or(|id| case.id == id));
     ensure!(!cases.is_empty(), "no such case; there are {}", known.join(", "));
     Ok(cases)
 }
 
 /// Per row of the case: one sample per round.
-fn measure(stand: &mut Stand, case: &Case, rounds: usize, seconds: Duration) -> anyhow::Result<Vec<Vec<Sample>>> {
+fn measure(testbed: &mut Testbed, case: &Case, rounds: usize, duration: Duration) -> anyhow::Result<Vec<Vec<Sample>>> {
     let mut samples: Vec<Vec<Sample>> = case.rows.iter().map(|_| Vec::new()).collect();
     for round in 1..=rounds {
-        for (row, into) in case.rows.iter().zip(&mut samples) {
-            stand.check()?;
-            stand.empty_audit_log()?;
+        for (row, row_samples) in case.rows.iter().zip(&mut samples) {
+            testbed.check_alive()?;
+            testbed.truncate_audit_log()?;
             eprint!("{}, round {round}, {} ... ", case.title, row.name);
-            let sample = load::measure(&stand.proxies[row.proxy], row, case, seconds)?;
+            let sample = load::measure(&testbed.proxies[row.proxy], row, case, duration)?;
             eprintln!("{:.0}/s, {:.1} us, {} errors", sample.rate(), sample.cpu_us(), sample.errors);
-            is_audited(stand, row, &sample)?;
-            into.push(sample);
+            check_audit_log(testbed, row, &sample)?;
+            row_samples.push(sample);
         }
     }
     Ok(samples)
 }
 
 /// What was measured was a supervisor that keeps its log: nothing without its line.
-fn is_audited(stand: &Stand, row: &Row, sample: &Sample) -> anyhow::Result<()> {
-    let Some(kind) = row.audited else { return Ok(()) };
-    let lines = stand.audited(kind, sample.count)?;
-    if lines < sample.count {
-        bail!("{} were counted and {lines} recorded", sample.count);
+fn check_audit_log(testbed: &Testbed, row: &Row, sample: &Sample) -> anyhow::Result<()> {
+    let Some(kind) = row.audit_kind else { return Ok(()) };
+    let records = testbed.count_audit_records(kind, sample.count)?;
+    if records < sample.count {
+        bail!("{} were counted and {records} recorded", sample.count);
     }
     Ok(())
 }
 
-fn idle_memory(stand: &Stand) -> anyhow::Result<Vec<(&'static str, f64)>> {
-    let (mut all, mut held) = (Vec::new(), Vec::new());
-    for idle in &stand.idle {
-        let measured = load::idle_memory(&stand.proxies[idle.proxy], &idle.call, IDLE).context(idle.name)?;
+fn idle_memory(testbed: &Testbed) -> anyhow::Result<Vec<(&'static str, f64)>> {
+    let (mut results, mut connections) = (Vec::new(), Vec::new());
+    for idle in &testbed.idle {
+        let measured = load::idle_memory(&testbed.proxies[idle.proxy], &idle.target, IDLE_CONNECTIONS).context(idle.name)?;
         let (per_connection, open) = measured;
-        held.extend(open);
+        connections.extend(open);
         eprintln!("{}: {per_connection:.1} kB", idle.name);
-        all.push((idle.name, per_connection));
+        results.push((idle.name, per_connection));
     }
-    Ok(all)
+    Ok(results)
 }
 
 fn raise_descriptor_limit() -> anyhow::Result<()> {

@@ -8,34 +8,34 @@ use serde::Serialize;
 
 use super::case::Case;
 use super::load::Sample;
-use super::{Args, What};
+use super::{Args, Suite};
 
 /// What everything is compared with: the first row.
-const BASE: usize = 0;
+const BASELINE: usize = 0;
 
 /// The whole outcome.
 #[derive(Serialize)]
 pub(super) struct Report {
-    what: What,
+    what: Suite,
     date: String,
     machine: String,
     versions: Vec<String>,
     seconds: u64,
     rounds: usize,
-    cases: Vec<CaseRows>,
-    idle: Vec<Idle>,
+    cases: Vec<CaseReport>,
+    idle: Vec<IdleReport>,
 }
 
 #[derive(Serialize)]
-struct CaseRows {
+struct CaseReport {
     case: &'static str,
     title: &'static str,
     unit: &'static str,
-    rows: Vec<Row>,
+    rows: Vec<RowReport>,
 }
 
 #[derive(Serialize)]
-struct Row {
+struct RowReport {
     proxy: &'static str,
     per_second: f64,
     p50_ms: f64,
@@ -50,7 +50,7 @@ struct Row {
 }
 
 #[derive(Serialize)]
-struct Idle {
+struct IdleReport {
     proxy: &'static str,
     kb_per_connection: f64,
 }
@@ -66,17 +66,17 @@ impl Report {
         Ok(Self {
             what: args.what,
             date: today()?,
-            machine: machine()?,
+            machine: describe_machine()?,
             versions,
             seconds: args.seconds,
             rounds: args.rounds,
-            cases: cases.iter().zip(measured).map(|(case, samples)| CaseRows::new(case, samples)).collect(),
-            idle: idle.into_iter().map(|(proxy, kb_per_connection)| Idle { proxy, kb_per_connection }).collect(),
+            cases: cases.iter().zip(measured).map(|(case, samples)| CaseReport::new(case, samples)).collect(),
+            idle: idle.into_iter().map(|(proxy, kb_per_connection)| IdleReport { proxy, kb_per_connection }).collect(),
         })
     }
 
     /// For a terminal.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let mut text = format!("{}\n", self.machine);
         for case in &self.cases {
             let mut table = table(case);
@@ -90,9 +90,9 @@ impl Report {
     }
 
     /// For its section of `docs/benchmarks.md`, of which `about` says how to read it.
-    pub(super) fn markdown(&self, about: &str) -> String {
+    pub(super) fn to_markdown(&self, description: &str) -> String {
         let mut text = format!(
-            "- date: {}\n- machine: {}\n- {}\n- {} rounds of {} s per row, all rows of a table in one rotation; medians\n\n{about}\n",
+            "- date: {}\n- machine: {}\n- {}\n- {} rounds of {} s per row, all rows of a table in one rotation; medians\n\n{description}\n",
             self.date,
             self.machine,
             self.versions.join("\n- "),
@@ -116,50 +116,50 @@ impl Report {
     }
 }
 
-impl CaseRows {
+impl CaseReport {
     fn new(case: &Case, samples: &[Vec<Sample>]) -> Self {
-        let rows = case.rows.iter().zip(samples).map(|(row, own)| Row::new(row.name, own, &samples[BASE]));
+        let rows = case.rows.iter().zip(samples).map(|(row, row_samples)| RowReport::new(row.name, row_samples, &samples[BASELINE]));
         Self { case: case.id, title: case.title, unit: case.pattern.unit(), rows: rows.collect() }
     }
 }
 
-impl Row {
-    fn new(proxy: &'static str, samples: &[Sample], base: &[Sample]) -> Self {
-        let of = |value: &dyn Fn(&Sample) -> f64| median(samples.iter().map(value).collect());
+impl RowReport {
+    fn new(proxy: &'static str, samples: &[Sample], baseline: &[Sample]) -> Self {
+        let median_of = |value: &dyn Fn(&Sample) -> f64| median(samples.iter().map(value).collect());
         let mut ratios: Vec<f64> =
-            samples.iter().zip(base).map(|(sample, base)| sample.cpu_us() / base.cpu_us()).collect();
+            samples.iter().zip(baseline).map(|(sample, baseline)| sample.cpu_us() / baseline.cpu_us()).collect();
         ratios.sort_by(f64::total_cmp);
-        let (least, most) = (ratios.first().copied(), ratios.last().copied());
+        let (min, max) = (ratios.first().copied(), ratios.last().copied());
         Self {
             proxy,
-            per_second: of(&Sample::rate),
-            p50_ms: of(&|sample| sample.percentile_ms(50)),
-            p99_ms: of(&|sample| sample.percentile_ms(99)),
-            cpu_us: of(&Sample::cpu_us),
-            relay_us: of(&Sample::relay_us),
-            ratio: [median(ratios), least.unwrap_or(f64::NAN), most.unwrap_or(f64::NAN)],
-            memory_mb: of(&|sample| sample.memory_kb as f64 / 1024.0),
+            per_second: median_of(&Sample::rate),
+            p50_ms: median_of(&|sample| sample.percentile_ms(50)),
+            p99_ms: median_of(&|sample| sample.percentile_ms(99)),
+            cpu_us: median_of(&Sample::cpu_us),
+            relay_us: median_of(&Sample::relay_us),
+            ratio: [median(ratios), min.unwrap_or(f64::NAN), max.unwrap_or(f64::NAN)],
+            memory_mb: median_of(&|sample| sample.memory_kb as f64 / 1024.0),
             errors: samples.iter().map(|sample| sample.errors).sum(),
         }
     }
 
     fn cells(&self) -> [String; 8] {
         let relay = if self.relay_us > 0.0 { format!(" + {:.1}", self.relay_us) } else { String::new() };
-        let [middle, least, most] = self.ratio;
+        let [median, min, max] = self.ratio;
         [
             self.proxy.to_owned(),
             format!("{:.0}", self.per_second),
             format!("{:.2}", self.p50_ms),
             format!("{:.2}", self.p99_ms),
             format!("{:.1}{relay}", self.cpu_us),
-            format!("{middle:.2} [{least:.2}-{most:.2}]"),
+            format!("{median:.2} [{min:.2}-{max:.2}]"),
             format!("{:.0}", self.memory_mb),
             self.errors.to_string(),
         ]
     }
 }
 
-fn table(case: &CaseRows) -> Table {
+fn table(case: &CaseReport) -> Table {
     let mut table = Table::new();
     let unit = case.unit;
     table.set_header([
@@ -191,7 +191,7 @@ pub(super) fn today() -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-pub(super) fn machine() -> anyhow::Result<String> {
+pub(super) fn describe_machine() -> anyhow::Result<String> {
     let cpus = std::fs::read_to_string("/proc/cpuinfo")?;
     let model = cpus.lines().find(|line| line.starts_with("model name")).and_then(|line| line.split_once(": "));
     let cores = std::thread::available_parallelism()?;

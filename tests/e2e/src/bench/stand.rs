@@ -11,14 +11,14 @@ use anyhow::Context;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::call::Call;
+use super::call::Target;
 use super::case::Case;
-use crate::lab::files::{publish, write_secret};
-use crate::lab::pki::{Ca, Handover};
-use crate::lab::spawn::{Proc, run};
+use crate::lab::files::{publish_bundle, write_secret};
+use crate::lab::pki::{Ca, SecretPipe};
+use crate::lab::spawn::{LabProcess, run};
 use crate::lab::wait_for;
 
-pub(super) const PROMPT: Duration = Duration::from_secs(20);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Threads of each proxy.
 pub(super) const WORKERS: usize = 2;
 /// Boot token of every guest.
@@ -32,24 +32,24 @@ pub(super) struct Proxy {
 }
 
 /// A connection whose memory is looked at, and of which proxy.
-pub(super) struct Idle {
+pub(super) struct IdleCase {
     pub(super) name: &'static str,
     pub(super) proxy: usize,
-    pub(super) call: Call,
+    pub(super) target: Target,
 }
 
 /// Everything that runs, and what is measured of it.
-pub(super) struct Stand {
+pub(super) struct Testbed {
     pub(super) proxies: Vec<Proxy>,
     pub(super) cases: Vec<Case>,
-    pub(super) idle: Vec<Idle>,
+    pub(super) idle: Vec<IdleCase>,
     /// `--version` of the proxies.
     pub(super) versions: Vec<String>,
-    processes: Vec<Proc>,
+    processes: Vec<LabProcess>,
     dir: TempDir,
 }
 
-impl Stand {
+impl Testbed {
     /// An empty folder, on a disk, where the log of a real node would be.
     pub(super) fn new() -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
@@ -63,27 +63,27 @@ impl Stand {
 
     /// Starts a program that runs until the bench ends, and gives its process id.
     pub(super) fn start(&mut self, name: &str, argv: &[String]) -> anyhow::Result<u32> {
-        let process = Proc::start_here(name, self.dir.path(), argv)?;
+        let process = LabProcess::start_in_current_netns(name, self.dir.path(), argv)?;
         let pid = process.pid();
         self.processes.push(process);
         Ok(pid)
     }
 
     /// Fails when a process has ended.
-    pub(super) fn check(&mut self) -> anyhow::Result<()> {
-        self.processes.iter_mut().try_for_each(Proc::check)
+    pub(super) fn check_alive(&mut self) -> anyhow::Result<()> {
+        self.processes.iter_mut().try_for_each(LabProcess::check_alive)
     }
 
     /// Waits until what was started does what `look` asks for.
-    pub(super) fn wait_for(&mut self, what: &str, look: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        wait_for(what, PROMPT, || {
-            self.check()?;
-            look()
+    pub(super) fn wait_for(&mut self, description: &str, probe: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        wait_for(description, WAIT_TIMEOUT, || {
+            self.check_alive()?;
+            probe()
         })
     }
 
-    pub(super) fn wait_for_port(&mut self, what: &str, addr: SocketAddr) -> anyhow::Result<()> {
-        self.wait_for(what, || Ok(std::net::TcpStream::connect(addr).map(drop)?))
+    pub(super) fn wait_for_port(&mut self, description: &str, addr: SocketAddr) -> anyhow::Result<()> {
+        self.wait_for(description, || Ok(std::net::TcpStream::connect(addr).map(drop)?))
     }
 
     pub(super) fn wait_for_file(&mut self, file: &Path) -> anyhow::Result<()> {
@@ -96,17 +96,17 @@ impl Stand {
         bins: &Path,
         ca: &Ca,
         (endpoints, rules): (&str, &str),
-        more: &str,
+        extra_config: &str,
     ) -> anyhow::Result<u32> {
         let dir = self.dir().to_owned();
         fs::write(dir.join("endpoints.yaml"), endpoints)?;
         fs::write(dir.join("rules.yaml"), rules)?;
-        publish(bins, &dir)?;
-        let handover = Handover::new(&ca.identity())?;
-        fs::write(dir.join("supervisor.toml"), supervisor(&dir, handover.number()) + more)?;
-        let program = text(&bins.join("nova-supervisor"));
+        publish_bundle(bins, &dir)?;
+        let handover = SecretPipe::new(&ca.identity())?;
+        fs::write(dir.join("supervisor.toml"), supervisor_config(&dir, handover.fd()) + extra_config)?;
+        let program = path_string(&bins.join("nova-supervisor"));
         self.versions.push(first_line(&run(Command::new(&program).arg("--version"))?.stdout));
-        let config = text(&dir.join("supervisor.toml"));
+        let config = path_string(&dir.join("supervisor.toml"));
         self.start("supervisor", &[program, "run".into(), "--config".into(), config])
     }
 
@@ -129,12 +129,12 @@ impl Stand {
             config.extend(relay.clone());
         }
         write_secret(&dir.join("relay.json"), &config.to_string())?;
-        let socket = text(&dir.join("guests").join(pod).join("v.sock"));
+        let socket = path_string(&dir.join("guests").join(pod).join("v.sock"));
         let muxer =
-            [text(&bins.join("nova-agent")), "mux".into(), "--socket".into(), socket, "--guest".into(), text(&guest)];
+            [path_string(&bins.join("nova-agent")), "mux".into(), "--socket".into(), socket, "--guest".into(), path_string(&guest)];
         let muxer = self.start("mux", &muxer)?;
         // It reads its configuration from standard input, as nova-init gives it.
-        let (program, file) = (text(&bins.join("nova-relay")), text(&dir.join("relay.json")));
+        let (program, file) = (path_string(&bins.join("nova-relay")), path_string(&dir.join("relay.json")));
         let relay = self.start("relay", &["sh".into(), "-c".into(), "exec \"$0\" < \"$1\"".into(), program, file])?;
         Ok(vec![muxer, relay])
     }
@@ -144,28 +144,28 @@ impl Stand {
     }
 
     /// The supervisor appends, so that cutting the file is safe. A gigabyte of log is nobody's wish.
-    pub(super) fn empty_audit_log(&self) -> anyhow::Result<()> {
+    pub(super) fn truncate_audit_log(&self) -> anyhow::Result<()> {
         Ok(fs::OpenOptions::new().write(true).open(self.audit_log())?.set_len(0)?)
     }
 
     /// Lines of that kind, as soon as there are `at_least` of them, or after a while.
-    pub(super) fn audited(&self, kind: &str, at_least: u64) -> anyhow::Result<u64> {
-        let wanted = format!("\"kind\":\"{kind}\",\"");
-        let is_wanted = |line: &Vec<u8>| line.windows(wanted.len()).any(|part| part == wanted.as_bytes());
+    pub(super) fn count_audit_records(&self, kind: &str, at_least: u64) -> anyhow::Result<u64> {
+        let needle = format!("\"kind\":\"{kind}\",\"");
+        let matches_kind = |line: &Vec<u8>| line.windows(needle.len()).any(|window| window == needle.as_bytes());
         let count = || -> anyhow::Result<u64> {
             let file = BufReader::with_capacity(1 << 20, fs::File::open(self.audit_log())?);
-            Ok(file.split(b'\n').map_while(Result::ok).filter(is_wanted).count() as u64)
+            Ok(file.split(b'\n').map_while(Result::ok).filter(matches_kind).count() as u64)
         };
-        wait_for("audit lines", PROMPT, || {
-            let lines = count()?;
-            anyhow::ensure!(lines >= at_least, "{lines} lines");
-            Ok(lines)
+        wait_for("audit lines", WAIT_TIMEOUT, || {
+            let records = count()?;
+            anyhow::ensure!(records >= at_least, "{records} lines");
+            Ok(records)
         })
         .or_else(|_| count())
     }
 }
 
-fn supervisor(dir: &Path, ca_fd: i32) -> String {
+fn supervisor_config(dir: &Path, ca_fd: i32) -> String {
     let dir = dir.display();
     format!(
         "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = {WORKERS}\n\n\
@@ -184,10 +184,10 @@ pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
     TcpListener::bind((ip, 0))?.local_addr().context("a free address")
 }
 
-pub(super) fn first_line(text: &[u8]) -> String {
-    String::from_utf8_lossy(text).lines().next().unwrap_or_default().to_owned()
+pub(super) fn first_line(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).lines().next().unwrap_or_default().to_owned()
 }
 
-pub(super) fn text(path: &Path) -> String {
+pub(super) fn path_string(path: &Path) -> String {
     path.display().to_string()
 }

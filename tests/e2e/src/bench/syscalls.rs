@@ -8,26 +8,26 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 
-use super::report::{machine, median, today};
-use super::{Args, What, document};
+use super::report::{describe_machine, median, today};
+use super::{Args, Suite, document};
 use crate::lab::files::X;
 use crate::lab::identities::Issuer;
-use crate::lab::isolate::{self, Side};
-use crate::lab::node::{Node, Setup};
-use crate::lab::stage::{GuestKind, Stage};
+use crate::lab::isolate::{self, Role};
+use crate::lab::node::{LabNode, NodeOptions};
+use crate::lab::stage::{GuestKind, Artifacts};
 use crate::lab::{recorded, web};
 
-const ABOUT: &str = "One app, the HTTP server of Python, in two microVMs: under the profile that was recorded of it, and without control. \
+const DESCRIPTION: &str = "One app, the HTTP server of Python, in two microVMs: under the profile that was recorded of it, and without control. \
 It takes the time of each thing itself.\n\n\
 - execve: of a file that is no program, so that nothing starts and only the question to the node is added.\n\
 - start: of a program that the profile lists, until it has ended.\n\
 - request: over loopback; what it calls, the filter in the guest's kernel allows or the node is asked.";
 
 /// What is measured.
-const NAMES: [&str; 3] = ["execve", "start", "request"];
+const OPERATIONS: [&str; 3] = ["execve", "start", "request"];
 
 /// Each line of its answer is a name and microseconds: the median.
-const MEASURE: &str = r#"
+const MEASURE_SCRIPT: &str = r#"
 def measure(name, times, action):
     took = []
     for _ in range(times):
@@ -54,79 +54,79 @@ measure("request", 100, request)
 "#;
 
 /// Port of the plain one, beside the lab's own apps.
-const PLAIN_PORT: u16 = 8090;
+const BASELINE_PORT: u16 = 8090;
 /// Starts the server, sends it what to measure, and ends it.
-const PLAIN: &str = "/usr/bin/python3 -I -S -c \"$1\" & \
+const BASELINE_SCRIPT: &str = "/usr/bin/python3 -I -S -c \"$1\" & \
  curl -sS --noproxy '*' --retry 60 --retry-delay 1 --retry-connrefused --data-binary \"$2\" http://127.0.0.1:$3/; kill $!";
-const PATIENCE: Duration = Duration::from_secs(120);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Microseconds by name.
-type Measured = BTreeMap<String, f64>;
+type Timings = BTreeMap<String, f64>;
 
 /// Starts a node, brings the app under its profile, measures, reports.
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Microvm)? {
-        Side::Outer(code) => return Ok(code),
-        Side::Inner(run_dir) => run_dir,
+        Role::Outer(code) => return Ok(code),
+        Role::Inner(run_dir) => run_dir,
     };
-    let stage = Stage::from_env()?;
-    let programs = [stage.host("nova-supervisor")];
-    let setup = Setup { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keeps_guests: false };
-    let mut node = Node::start(&stage, &setup, &run_dir)?;
-    recorded::place(&node)?;
+    let stage = Artifacts::from_env()?;
+    let programs = [stage.binary("nova-supervisor")];
+    let setup = NodeOptions { kind: GuestKind::Microvm, issuer: Issuer::Dev, programs: &programs, keep_guests: false };
+    let mut node = LabNode::start(&stage, &setup, &run_dir)?;
+    recorded::place_without_profile(&node)?;
     recorded::record(&mut node)?;
     // The profile must allow what is measured later.
-    controlled(&node)?;
+    measure_supervised(&node)?;
     recorded::enforce(&mut node)?;
     let mut rounds = Vec::new();
     for round in 1..=args.rounds.max(1) {
         eprintln!("round {round}");
-        rounds.push((plain(&node)?, controlled(&node)?));
+        rounds.push((measure_baseline(&node)?, measure_supervised(&node)?));
     }
     node.stop()?;
     let table = table(&rounds);
     println!("{table}");
     if let Some(file) = &args.out {
-        let head = format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, machine()?);
-        let section = format!("{head}\n- {} rounds; medians\n\n{ABOUT}\n\n{table}\n", rounds.len());
-        document::put(file, What::Syscalls, &section).with_context(|| file.display().to_string())?;
+        let head = format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
+        let section = format!("{head}\n- {} rounds; medians\n\n{DESCRIPTION}\n\n{table}\n", rounds.len());
+        document::write_section(file, Suite::Syscalls, &section).with_context(|| file.display().to_string())?;
         eprintln!("written: {}", file.display());
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn controlled(node: &Node) -> anyhow::Result<Measured> {
-    let answer = recorded::ask(node, Some(&MEASURE.replace("PORT", &web::PORT.to_string())))?;
-    read(&answer.body)
+fn measure_supervised(node: &LabNode) -> anyhow::Result<Timings> {
+    let response = recorded::request(node, Some(&MEASURE_SCRIPT.replace("PORT", &web::PORT.to_string())))?;
+    parse_timings(&response.body)
 }
 
-fn plain(node: &Node) -> anyhow::Result<Measured> {
-    let (app, port) = (web::app(PLAIN_PORT), PLAIN_PORT.to_string());
-    let measure = MEASURE.replace("PORT", &port);
-    let ended = node.guest(X).exec(&["sh", "-c", PLAIN, "sh", &app, &measure, &port], b"", PATIENCE)?;
-    read(&ended.stdout).with_context(|| ended.stderr)
+fn measure_baseline(node: &LabNode) -> anyhow::Result<Timings> {
+    let (app, port) = (web::app_source(BASELINE_PORT), BASELINE_PORT.to_string());
+    let script = MEASURE_SCRIPT.replace("PORT", &port);
+    let output = node.guest(X).exec(&["sh", "-c", BASELINE_SCRIPT, "sh", &app, &script, &port], b"", EXEC_TIMEOUT)?;
+    parse_timings(&output.stdout).with_context(|| output.stderr)
 }
 
 /// The server's own words may stand between.
-fn read(text: &str) -> anyhow::Result<Measured> {
-    let line = |line: &str| {
-        let (name, micros) = line.split_once(' ')?;
+fn parse_timings(text: &str) -> anyhow::Result<Timings> {
+    let parse_line = |parse_line: &str| {
+        let (name, micros) = parse_line.split_once(' ')?;
         Some((name.to_owned(), micros.parse().ok()?))
     };
-    let measured: Measured = text.lines().filter_map(line).collect();
-    ensure!(NAMES.iter().all(|name| measured.contains_key(*name)), "not all was measured: {text}");
-    Ok(measured)
+    let timings: Timings = text.lines().filter_map(parse_line).collect();
+    ensure!(OPERATIONS.iter().all(|name| timings.contains_key(*name)), "not all was measured: {text}");
+    Ok(timings)
 }
 
-fn table(rounds: &[(Measured, Measured)]) -> Table {
+fn table(rounds: &[(Timings, Timings)]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["", "plain us", "under a profile us", "ratio"]);
-    for name in NAMES {
-        let of = |value: &dyn Fn(&(Measured, Measured)) -> f64| median(rounds.iter().map(value).collect());
-        let (plain, controlled) = (of(&|(plain, _)| plain[name]), of(&|(_, controlled)| controlled[name]));
-        let ratio = of(&|(plain, controlled)| controlled[name] / plain[name]);
-        table.add_row([name.to_owned(), format!("{plain:.0}"), format!("{controlled:.0}"), format!("{ratio:.2}")]);
+    for name in OPERATIONS {
+        let median_of = |value: &dyn Fn(&(Timings, Timings)) -> f64| median(rounds.iter().map(value).collect());
+        let (baseline, supervised) = (median_of(&|(baseline, _)| baseline[name]), median_of(&|(_, supervised)| supervised[name]));
+        let ratio = median_of(&|(baseline, supervised)| supervised[name] / baseline[name]);
+        table.add_row([name.to_owned(), format!("{baseline:.0}"), format!("{supervised:.0}"), format!("{ratio:.2}")]);
     }
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);

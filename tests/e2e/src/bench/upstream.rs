@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use nova_proto::hello::{HEAD_LEN, Status, parse_head};
-use nova_proto::link::HYBRID_LINE_MAX;
+use nova_proto::hello::{HEADER_LEN, HelloStatus, parse_header};
+use nova_proto::link::MAX_HYBRID_LINE_LEN;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -15,13 +15,13 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_rustls::TlsAcceptor;
 
 /// Bytes of a large answer's body.
-pub(super) const LARGE: usize = 1024 * 1024;
+pub(super) const LARGE_BODY_LEN: usize = 1024 * 1024;
 /// Large answers in a huge one.
-pub(super) const HUGE: usize = 512;
+pub(super) const HUGE_BODY_CHUNKS: usize = 512;
 /// What `/v1/locked` wants to see as a bearer token.
-pub(super) const KEY: &str = "bench-key-0123456789abcdef";
+pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
 /// Longest request head that is understood.
-const HEAD_MAX: usize = 8192;
+const MAX_HEAD_LEN: usize = 8192;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
 
 /// Where it listens.
@@ -33,11 +33,11 @@ pub(super) struct Upstream {
 }
 
 /// Its answers, made once.
-struct Answers {
+struct Responses {
     small: Vec<u8>,
     large: Vec<u8>,
     huge_head: Vec<u8>,
-    locked: Vec<u8>,
+    unauthorized: Vec<u8>,
 }
 
 impl Upstream {
@@ -50,19 +50,19 @@ impl Upstream {
         Ok(self.tcp.local_addr()?)
     }
 
-    pub(super) fn unix(&mut self, path: &Path) -> anyhow::Result<()> {
+    pub(super) fn listen_unix(&mut self, path: &Path) -> anyhow::Result<()> {
         self.unix = Some(unix_listener(path)?);
         Ok(())
     }
 
     /// The hybrid socket of a guest.
-    pub(super) fn hybrid(&mut self, path: &Path) -> anyhow::Result<()> {
+    pub(super) fn listen_hybrid(&mut self, path: &Path) -> anyhow::Result<()> {
         self.hybrid = Some(unix_listener(path)?);
         Ok(())
     }
 
     /// As a host outside with this chain and key: TLS 1.3, and HTTP/1.1 in it. Gives where.
-    pub(super) fn tls(&mut self, identity: &str) -> anyhow::Result<SocketAddr> {
+    pub(super) fn listen_tls(&mut self, identity: &str) -> anyhow::Result<SocketAddr> {
         let chain = CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -103,20 +103,20 @@ fn unix_listener(path: &Path) -> anyhow::Result<std::os::unix::net::UnixListener
 
 /// A connection that breaks is the proxy's business, and shows as an error of the measurement.
 async fn accept(upstream: Upstream) -> anyhow::Result<()> {
-    let answers: &'static Answers = Box::leak(Box::new(Answers::new()));
-    let mut all = tokio::task::JoinSet::new();
-    all.spawn(accept_tcp(upstream.tcp, None, answers));
+    let responses: &'static Responses = Box::leak(Box::new(Responses::new()));
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(accept_tcp(upstream.tcp, None, responses));
     if let Some((tcp, acceptor)) = upstream.tls {
-        all.spawn(accept_tcp(tcp, Some(acceptor), answers));
+        tasks.spawn(accept_tcp(tcp, Some(acceptor), responses));
     }
     if let Some(unix) = upstream.unix {
-        all.spawn(accept_unix(unix, false, answers));
+        tasks.spawn(accept_unix(unix, false, responses));
     }
     if let Some(hybrid) = upstream.hybrid {
-        all.spawn(accept_unix(hybrid, true, answers));
+        tasks.spawn(accept_unix(hybrid, true, responses));
     }
-    while let Some(ended) = all.join_next().await {
-        ended??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ async fn accept(upstream: Upstream) -> anyhow::Result<()> {
 async fn accept_tcp(
     tcp: std::net::TcpListener,
     tls: Option<TlsAcceptor>,
-    answers: &'static Answers,
+    responses: &'static Responses,
 ) -> anyhow::Result<()> {
     let tcp = TcpListener::from_std(tcp)?;
     loop {
@@ -133,8 +133,8 @@ async fn accept_tcp(
         let tls = tls.clone();
         tokio::spawn(async move {
             match tls {
-                Some(tls) => serve(tls.accept(stream).await?, answers).await,
-                None => serve(stream, answers).await,
+                Some(tls) => serve(tls.accept(stream).await?, responses).await,
+                None => serve(stream, responses).await,
             }
         });
     }
@@ -143,41 +143,41 @@ async fn accept_tcp(
 async fn accept_unix(
     unix: std::os::unix::net::UnixListener,
     is_hybrid: bool,
-    answers: &'static Answers,
+    responses: &'static Responses,
 ) -> anyhow::Result<()> {
     let unix = UnixListener::from_std(unix)?;
     loop {
         let (mut stream, _) = unix.accept().await?;
         tokio::spawn(async move {
             if is_hybrid {
-                greet(&mut stream).await?;
+                accept_link_handshake(&mut stream).await?;
             }
-            serve(stream, answers).await
+            serve(stream, responses).await
         });
     }
 }
 
 /// Plays muxer and relay.
-async fn greet(stream: &mut UnixStream) -> anyhow::Result<()> {
-    let mut line = Vec::with_capacity(HYBRID_LINE_MAX);
+async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
+    let mut line = Vec::with_capacity(MAX_HYBRID_LINE_LEN);
     while line.last() != Some(&b'\n') {
         line.push(stream.read_u8().await?);
-        ensure!(line.len() <= HYBRID_LINE_MAX, "a long CONNECT line");
+        ensure!(line.len() <= MAX_HYBRID_LINE_LEN, "a long CONNECT line");
     }
     ensure!(line.starts_with(b"CONNECT "), "not a CONNECT line");
     stream.write_all(b"OK 1024\n").await?;
-    let mut head = [0; HEAD_LEN];
+    let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head).await?;
-    let head = parse_head(&head)?;
+    let head = parse_header(&head)?;
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).await?;
     ensure!(!head.with_target(&target)?.framed, "this link keeps half-close and needs no frames");
-    stream.write_u8(Status::Ok as u8).await?;
+    stream.write_u8(HelloStatus::Ok as u8).await?;
     Ok(())
 }
 
-async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, answers: &Answers) -> anyhow::Result<()> {
-    let mut buffer = vec![0; HEAD_MAX];
+async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, responses: &Responses) -> anyhow::Result<()> {
+    let mut buffer = vec![0; MAX_HEAD_LEN];
     let mut filled = 0;
     loop {
         let read = stream.read(&mut buffer[filled..]).await?;
@@ -186,11 +186,11 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, answers: &Answe
         }
         filled += read;
         if buffer.starts_with(b"POST /sink ") {
-            return swallow(stream).await;
+            return discard_body(stream).await;
         }
         // Nobody pipelines here and no other request has a body.
         if buffer[..filled].ends_with(b"\r\n\r\n") {
-            answer_one(&mut stream, &buffer[..filled], answers).await.context("answer")?;
+            respond(&mut stream, &buffer[..filled], responses).await.context("answer")?;
             filled = 0;
         } else if filled == buffer.len() {
             bail!("a long head");
@@ -198,48 +198,48 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, answers: &Answe
     }
 }
 
-async fn answer_one<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8], answers: &Answers) -> anyhow::Result<()> {
+async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8], responses: &Responses) -> anyhow::Result<()> {
     match head {
-        _ if head.starts_with(b"GET /large ") => stream.write_all(&answers.large).await?,
+        _ if head.starts_with(b"GET /large ") => stream.write_all(&responses.large).await?,
         _ if head.starts_with(b"GET /huge ") => {
-            stream.write_all(&answers.huge_head).await?;
-            for _ in 0..HUGE {
-                stream.write_all(&answers.large[answers.large.len() - LARGE..]).await?;
+            stream.write_all(&responses.huge_head).await?;
+            for _ in 0..HUGE_BODY_CHUNKS {
+                stream.write_all(&responses.large[responses.large.len() - LARGE_BODY_LEN..]).await?;
             }
         }
-        _ if head.starts_with(b"GET /v1/locked ") && !has_key(head) => stream.write_all(&answers.locked).await?,
-        _ => stream.write_all(&answers.small).await?,
+        _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => stream.write_all(&responses.unauthorized).await?,
+        _ => stream.write_all(&responses.small).await?,
     }
     Ok(stream.flush().await?)
 }
 
-fn has_key(head: &[u8]) -> bool {
-    let wanted = format!("Bearer {KEY}\r\n");
-    head.windows(wanted.len()).any(|part| part == wanted.as_bytes())
+fn has_bearer_token(head: &[u8]) -> bool {
+    let needle = format!("Bearer {BEARER_TOKEN}\r\n");
+    head.windows(needle.len()).any(|window| window == needle.as_bytes())
 }
 
 /// Reads a body that nobody ends.
-async fn swallow<S: AsyncRead + Unpin>(mut stream: S) -> anyhow::Result<()> {
+async fn discard_body<S: AsyncRead + Unpin>(mut stream: S) -> anyhow::Result<()> {
     let mut buffer = vec![0; 256 * 1024];
     while stream.read(&mut buffer).await? > 0 {}
     Ok(())
 }
 
-impl Answers {
+impl Responses {
     fn new() -> Self {
         Self {
-            small: answer(BODY),
-            large: answer(&vec![b'x'; LARGE]),
-            huge_head: head("200 OK", HUGE * LARGE),
-            locked: head("401 Unauthorized", 0),
+            small: ok_response(BODY),
+            large: ok_response(&vec![b'x'; LARGE_BODY_LEN]),
+            huge_head: response_head("200 OK", HUGE_BODY_CHUNKS * LARGE_BODY_LEN),
+            unauthorized: response_head("401 Unauthorized", 0),
         }
     }
 }
 
-fn answer(body: &[u8]) -> Vec<u8> {
-    [&head("200 OK", body.len()), body].concat()
+fn ok_response(body: &[u8]) -> Vec<u8> {
+    [&response_head("200 OK", body.len()), body].concat()
 }
 
-fn head(status: &str, length: usize) -> Vec<u8> {
+fn response_head(status: &str, length: usize) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n").into_bytes()
 }

@@ -51,7 +51,7 @@ enum HostCommand {
     /// A node behind Open vSwitch, and what comes through
     Ovs,
     /// Runs a command in a guest of a lab that was kept
-    InGuest(lab::guest::InGuest),
+    InGuest(lab::guest::InGuestArgs),
     /// The checks of a node in a virtual machine of its own; runs only there
     NodeVm(node_vm::Args),
     #[command(hide = true)]
@@ -66,20 +66,20 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<ExitCode> {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Agent(args) => programs::agent::run(args),
         Command::App(args) => programs::app::run(args),
         Command::Talk(args) => programs::talk::run(args),
         Command::Probe(args) => programs::probe::run(&args),
         Command::Flood(args) => programs::flood::run(args),
         Command::Load(args) => programs::load::run(args),
-        Command::Host(command) => return host(command),
+        Command::Host(command) => return run_host(command),
     };
-    done.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
-fn host(command: HostCommand) -> anyhow::Result<ExitCode> {
-    let done = match command {
+fn run_host(command: HostCommand) -> anyhow::Result<ExitCode> {
+    let result = match command {
         HostCommand::Upstream(args) => programs::upstream::run(args),
         HostCommand::TcpFirst(args) => programs::tcp_first::run(args),
         HostCommand::Dns(args) => programs::dns::run(args),
@@ -93,5 +93,5 @@ fn host(command: HostCommand) -> anyhow::Result<ExitCode> {
         HostCommand::NodeVm(args) => node_vm::run(&args),
         HostCommand::Enter(args) => lab::spawn::enter(&args),
     };
-    done.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }

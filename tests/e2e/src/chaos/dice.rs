@@ -4,35 +4,35 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 /// One row of numbers. Rows with other names have other numbers.
-pub(super) struct Dice {
+pub(super) struct SeededRng {
     seed: u64,
-    row: &'static str,
-    rolled: u64,
+    stream: &'static str,
+    counter: u64,
 }
 
-impl Dice {
-    pub(super) fn new(seed: u64, row: &'static str) -> Self {
-        Self { seed, row, rolled: 0 }
+impl SeededRng {
+    pub(super) fn new(seed: u64, stream: &'static str) -> Self {
+        Self { seed, stream, counter: 0 }
     }
 
     /// A number of milliseconds, from `least` to `most`.
-    pub(super) fn millis(&mut self, least: u64, most: u64) -> Duration {
-        Duration::from_millis(least + self.below(most - least + 1))
+    pub(super) fn millis(&mut self, min: u64, max: u64) -> Duration {
+        Duration::from_millis(min + self.below(max - min + 1))
     }
 
     /// Puts `cards` into another order.
-    pub(super) fn shuffle<T>(&mut self, cards: &mut [T]) {
-        for left in (2..=cards.len()).rev() {
-            let chosen = usize::try_from(self.below(left as u64)).unwrap_or_default();
-            cards.swap(left - 1, chosen);
+    pub(super) fn shuffle<T>(&mut self, items: &mut [T]) {
+        for remaining in (2..=items.len()).rev() {
+            let index = usize::try_from(self.below(remaining as u64)).unwrap_or_default();
+            items.swap(remaining - 1, index);
         }
     }
 
     fn below(&mut self, limit: u64) -> u64 {
         // The same for each run of a build, since this hasher has no key of its own.
         let mut hasher = DefaultHasher::new();
-        (self.seed, self.row, self.rolled).hash(&mut hasher);
-        self.rolled += 1;
+        (self.seed, self.stream, self.counter).hash(&mut hasher);
+        self.counter += 1;
         hasher.finish() % limit
     }
 }
@@ -42,19 +42,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_numbers_again_and_another_one_others() {
-        let roll = |seed, row| {
-            let (mut dice, mut cards) = (Dice::new(seed, row), [1, 2, 3, 4, 5, 6, 7, 8]);
-            dice.shuffle(&mut cards);
-            let pauses: Vec<Duration> = (0..8).map(|_| dice.millis(5, 5000)).collect();
+    fn derives_sequence_from_seed_and_stream() {
+        let sample = |seed, stream| {
+            let (mut rng, mut items) = (SeededRng::new(seed, stream), [1, 2, 3, 4, 5, 6, 7, 8]);
+            rng.shuffle(&mut items);
+            let pauses: Vec<Duration> = (0..8).map(|_| rng.millis(5, 5000)).collect();
             assert!(pauses.iter().all(|pause| (5..=5000).contains(&pause.as_millis())));
-            (cards, pauses)
+            (items, pauses)
         };
-        assert_eq!(roll(7, "a"), roll(7, "a"));
-        assert_ne!(roll(7, "a"), roll(8, "a"));
-        assert_ne!(roll(7, "a"), roll(7, "b"));
-        let mut cards = roll(7, "a").0;
-        cards.sort_unstable();
-        assert_eq!(cards, [1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(sample(7, "a"), sample(7, "a"));
+        assert_ne!(sample(7, "a"), sample(8, "a"));
+        assert_ne!(sample(7, "a"), sample(7, "b"));
+        let mut items = sample(7, "a").0;
+        items.sort_unstable();
+        assert_eq!(items, [1, 2, 3, 4, 5, 6, 7, 8]);
     }
 }

@@ -11,75 +11,75 @@ use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::dice::Dice;
-use super::history::What;
+use super::dice::SeededRng;
+use super::history::FaultKind;
 use super::rest;
-use super::scene::{Scene, rules};
+use super::scene::{ChaosContext, rules};
 use crate::lab::files::{A, Workload, X};
 use crate::lab::identities::Identities;
-use crate::lab::instance::Instance;
-use crate::lab::node::Node;
+use crate::lab::instance::SupervisorInstance;
+use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 
-const PROMPT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Until a pod that started anew serves, while supervisors are killed.
-const BOOT: Duration = Duration::from_secs(120);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The slot whose files are on a small disk.
-const SMALL_DISK: usize = 1;
+const SMALL_DISK_SLOT: usize = 1;
 
 #[derive(Clone, Copy)]
-enum ToSupervisors {
+enum SupervisorFault {
     Kill(usize),
     KillBoth,
     FillDisk,
 }
 
 /// Kills supervisors and starts them again, and fills the disk of one.
-pub(super) fn supervisors(scene: &Scene<'_>, instances: &mut [Instance]) -> anyhow::Result<()> {
-    let mut acts = [ToSupervisors::Kill(0), ToSupervisors::Kill(1), ToSupervisors::KillBoth, ToSupervisors::FillDisk];
-    play(scene, "supervisors", &mut acts, |act, dice| match act {
-        ToSupervisors::Kill(slot) => {
-            end(scene, instances, slot)?;
-            sleep(dice.millis(20, 1500));
-            start(scene, instances, slot)
+pub(super) fn inject_supervisor_faults(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance]) -> anyhow::Result<()> {
+    let mut faults = [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
+    inject_until_deadline(context, "supervisors", &mut faults, |fault, rng| match fault {
+        SupervisorFault::Kill(slot) => {
+            kill_supervisor(context, instances, slot)?;
+            sleep(rng.millis(20, 1500));
+            start_supervisor(context, instances, slot)
         }
-        ToSupervisors::KillBoth => {
-            end(scene, instances, 0)?;
-            sleep(dice.millis(0, 300));
-            end(scene, instances, 1)?;
-            sleep(dice.millis(0, 500));
-            start(scene, instances, 0)?;
-            start(scene, instances, 1)
+        SupervisorFault::KillBoth => {
+            kill_supervisor(context, instances, 0)?;
+            sleep(rng.millis(0, 300));
+            kill_supervisor(context, instances, 1)?;
+            sleep(rng.millis(0, 500));
+            start_supervisor(context, instances, 0)?;
+            start_supervisor(context, instances, 1)
         }
-        ToSupervisors::FillDisk => {
-            let (disk, full) = (instances[SMALL_DISK].dir.join("fill"), dice.millis(300, 2000));
-            scene.history.note(What::Other, format!("the disk of supervisor {SMALL_DISK} is full"), || {
-                fill(&disk)?;
-                sleep(full);
-                fs::remove_file(&disk)?;
+        SupervisorFault::FillDisk => {
+            let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), rng.millis(300, 2000));
+            context.history.record(FaultKind::Other, format!("the disk of supervisor {SMALL_DISK_SLOT} is full"), || {
+                fill_disk(&filler)?;
+                sleep(duration);
+                fs::remove_file(&filler)?;
                 // What its log could not take is held until it can. Who kills it now takes that with it.
-                wait_for("the log is written again", PROMPT, || rest::ask(scene.node, SMALL_DISK, "ready").map(drop))
+                wait_for("the log is written again", WAIT_TIMEOUT, || rest::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop))
             })
         }
     })
 }
 
-fn end(scene: &Scene<'_>, instances: &mut [Instance], slot: usize) -> anyhow::Result<()> {
-    scene.history.note(What::Kill(slot), format!("supervisor {slot} is killed"), || {
+fn kill_supervisor(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance], slot: usize) -> anyhow::Result<()> {
+    context.history.record(FaultKind::Kill(slot), format!("supervisor {slot} is killed"), || {
         instances[slot].kill();
         Ok(())
     })
 }
 
-fn start(scene: &Scene<'_>, instances: &mut [Instance], slot: usize) -> anyhow::Result<()> {
-    let program = scene.node.stage.host("nova-supervisor");
-    scene.history.note(What::Other, format!("supervisor {slot} starts"), || {
-        instances[slot].start(&program, &scene.node.identities)
+fn start_supervisor(context: &ChaosContext<'_>, instances: &mut [SupervisorInstance], slot: usize) -> anyhow::Result<()> {
+    let program = context.node.artifacts.binary("nova-supervisor");
+    context.history.record(FaultKind::Other, format!("supervisor {slot} starts"), || {
+        instances[slot].start(&program, &context.node.identities)
     })
 }
 
 /// Writes until nothing more fits.
-fn fill(path: &Path) -> anyhow::Result<()> {
+fn fill_disk(path: &Path) -> anyhow::Result<()> {
     let (mut file, zeros) = (File::create(path)?, vec![0; 1 << 20]);
     loop {
         match file.write_all(&zeros) {
@@ -91,149 +91,149 @@ fn fill(path: &Path) -> anyhow::Result<()> {
 }
 
 #[derive(Clone, Copy)]
-enum ToGuests {
+enum GuestFault {
     Restart(Workload),
     KillAgent,
-    Stop(Workload),
-    Slow(Workload),
-    CutOutside,
+    StallLink(Workload),
+    SlowLink(Workload),
+    ExternalLinkDown,
 }
 
 /// Starts pods anew, kills the node agent, and cuts and delays links: those of guests, and the one of the callers outside.
-pub(super) fn guests(scene: &Scene<'_>) -> anyhow::Result<()> {
-    let node = scene.node;
-    let mut acts = [
-        ToGuests::Restart(A),
-        ToGuests::Restart(X),
-        ToGuests::KillAgent,
-        ToGuests::Stop(A),
-        ToGuests::Stop(X),
-        ToGuests::Slow(A),
-        ToGuests::Slow(X),
-        ToGuests::CutOutside,
+pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
+    let node = context.node;
+    let mut faults = [
+        GuestFault::Restart(A),
+        GuestFault::Restart(X),
+        GuestFault::KillAgent,
+        GuestFault::StallLink(A),
+        GuestFault::StallLink(X),
+        GuestFault::SlowLink(A),
+        GuestFault::SlowLink(X),
+        GuestFault::ExternalLinkDown,
     ];
-    play(scene, "guests", &mut acts, |act, dice| match act {
-        ToGuests::Restart(workload) => {
+    inject_until_deadline(context, "guests", &mut faults, |fault, rng| match fault {
+        GuestFault::Restart(workload) => {
             if workload.id == A.id {
-                scene.look_at_app()?;
+                context.collect_app_requests()?;
             }
-            scene.history.note(What::Restart(workload.pod), format!("{} starts anew", workload.pod), || {
-                node.novalet(&["restart", workload.pod])?;
-                wait_for("it serves", BOOT, || match node.phase(workload.pod)?.as_str() {
+            context.history.record(FaultKind::Restart(workload.pod), format!("{} starts anew", workload.pod), || {
+                node.agent_cli(&["restart", workload.pod])?;
+                wait_for("it serves", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
                     "SERVING" => Ok(()),
                     other => bail!("{other}"),
                 })
             })
         }
-        ToGuests::KillAgent => {
-            let away = dice.millis(50, 2000);
-            scene.history.note(What::Other, "nova-agent is killed and starts again".to_owned(), || {
+        GuestFault::KillAgent => {
+            let downtime = rng.millis(50, 2000);
+            context.history.record(FaultKind::Other, "nova-agent is killed and starts again".to_owned(), || {
                 node.agent.kill();
-                sleep(away);
-                node.agent.start_again()?;
-                wait_for("it answers", PROMPT, || node.novalet(&["status"]).map(drop))
+                sleep(downtime);
+                node.agent.restart()?;
+                wait_for("it answers", WAIT_TIMEOUT, || node.agent_cli(&["status"]).map(drop))
             })
         }
-        ToGuests::Stop(workload) => {
-            let length = dice.millis(200, 2000);
-            scene.history.note(What::Other, format!("the link of {} stands still", workload.pod), || {
-                hold(muxer(node, workload)?, length)
+        GuestFault::StallLink(workload) => {
+            let duration = rng.millis(200, 2000);
+            context.history.record(FaultKind::Other, format!("the link of {} stands still", workload.pod), || {
+                suspend(muxer_pid(node, workload)?, duration)
             })
         }
-        ToGuests::Slow(workload) => {
-            let piece = dice.millis(20, 80);
-            scene.history.note(What::Other, format!("the link of {} is slow", workload.pod), || {
-                let muxer = muxer(node, workload)?;
+        GuestFault::SlowLink(workload) => {
+            let interval = rng.millis(20, 80);
+            context.history.record(FaultKind::Other, format!("the link of {} is slow", workload.pod), || {
+                let muxer = muxer_pid(node, workload)?;
                 for _ in 0..20 {
-                    hold(muxer, piece)?;
-                    sleep(piece);
+                    suspend(muxer, interval)?;
+                    sleep(interval);
                 }
                 Ok(())
             })
         }
-        ToGuests::CutOutside => {
-            let length = dice.millis(200, 1500);
-            scene.history.note(What::Other, "the link of the callers outside is cut".to_owned(), || {
-                node.net.link_outside(false)?;
-                sleep(length);
-                node.net.link_outside(true)
+        GuestFault::ExternalLinkDown => {
+            let duration = rng.millis(200, 1500);
+            context.history.record(FaultKind::Other, "the link of the callers outside is cut".to_owned(), || {
+                node.net.set_outside_link(false)?;
+                sleep(duration);
+                node.net.set_outside_link(true)
             })
         }
     })
 }
 
 /// The process that carries all connections of a guest. An agent that has just started names it in a moment.
-fn muxer(node: &Node, workload: Workload) -> anyhow::Result<Pid> {
-    let pid = wait_for("a muxer", PROMPT, || {
+fn muxer_pid(node: &LabNode, workload: Workload) -> anyhow::Result<Pid> {
+    let pid = wait_for("a muxer", WAIT_TIMEOUT, || {
         let pod = node.pod(workload.pod)?;
-        let muxer = pod["pids"].as_array().and_then(|pids| pids.iter().find(|named| named[0] == "muxer"));
-        muxer.and_then(|named| named[1].as_i64()).context("there is none")
+        let muxer = pod["pids"].as_array().and_then(|pids| pids.iter().find(|entry| entry[0] == "muxer"));
+        muxer.and_then(|entry| entry[1].as_i64()).context("there is none")
     })?;
     Ok(Pid::from_raw(i32::try_from(pid)?))
 }
 
-fn hold(process: Pid, length: Duration) -> anyhow::Result<()> {
+fn suspend(process: Pid, duration: Duration) -> anyhow::Result<()> {
     kill(process, Signal::SIGSTOP)?;
-    sleep(length);
+    sleep(duration);
     Ok(kill(process, Signal::SIGCONT)?)
 }
 
 #[derive(Clone, Copy)]
-enum ToTrust {
-    Withdraw(&'static str),
+enum TrustFault {
+    RevokeRule(&'static str),
     Publish,
     RotateWorkloads,
-    RotateCallers,
+    RotateClients,
 }
 
 /// Takes rules away and gives them back, publishes the same ones anew, and gives workloads and callers other identities.
-pub(super) fn trust(scene: &Scene<'_>) -> anyhow::Result<()> {
-    let node = scene.node;
-    let mut acts = [
-        ToTrust::Withdraw("partner-to-a"),
-        ToTrust::Withdraw("x-to-a"),
-        ToTrust::Withdraw("x-to-stub"),
-        ToTrust::Withdraw("x-to-db"),
-        ToTrust::Publish,
-        ToTrust::RotateWorkloads,
-        ToTrust::RotateCallers,
+pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
+    let node = context.node;
+    let mut faults = [
+        TrustFault::RevokeRule("partner-to-a"),
+        TrustFault::RevokeRule("x-to-a"),
+        TrustFault::RevokeRule("x-to-stub"),
+        TrustFault::RevokeRule("x-to-db"),
+        TrustFault::Publish,
+        TrustFault::RotateWorkloads,
+        TrustFault::RotateClients,
     ];
-    play(scene, "trust", &mut acts, |act, dice| match act {
-        ToTrust::Withdraw(rule) => {
-            let length = dice.millis(500, 2500);
-            scene.history.note(What::Other, format!("rule {rule} is taken away"), || {
-                node.publish(&rules(Some(rule)))?;
-                sleep(length);
-                node.publish(&rules(None))
+    inject_until_deadline(context, "trust", &mut faults, |fault, rng| match fault {
+        TrustFault::RevokeRule(rule) => {
+            let duration = rng.millis(500, 2500);
+            context.history.record(FaultKind::Other, format!("rule {rule} is taken away"), || {
+                node.publish_rules(&rules(Some(rule)))?;
+                sleep(duration);
+                node.publish_rules(&rules(None))
             })
         }
-        ToTrust::Publish => scene.history.note(What::Other, "a new bundle".to_owned(), || node.publish(&rules(None))),
-        ToTrust::RotateWorkloads => {
+        TrustFault::Publish => context.history.record(FaultKind::Other, "a new bundle".to_owned(), || node.publish_rules(&rules(None))),
+        TrustFault::RotateWorkloads => {
             let Identities::Files(svids) = &node.identities else { bail!("SVIDs that are no files") };
-            scene.history.note(What::Other, "the workloads get new SVIDs of another CA".to_owned(), || svids.rotate())
+            context.history.record(FaultKind::Other, "the workloads get new SVIDs of another CA".to_owned(), || svids.rotate())
         }
-        ToTrust::RotateCallers => {
-            let what = "the callers outside get an identity of another CA".to_owned();
-            scene.history.note(What::Other, what, || scene.rotate_callers())
+        TrustFault::RotateClients => {
+            let description = "the callers outside get an identity of another CA".to_owned();
+            context.history.record(FaultKind::Other, description, || context.rotate_client_ca())
         }
     })
 }
 
-fn play<T: Copy>(
-    scene: &Scene<'_>,
-    hand: &'static str,
-    acts: &mut [T],
-    mut act: impl FnMut(T, &mut Dice) -> anyhow::Result<()>,
+fn inject_until_deadline<T: Copy>(
+    context: &ChaosContext<'_>,
+    stream: &'static str,
+    faults: &mut [T],
+    mut inject: impl FnMut(T, &mut SeededRng) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut dice = Dice::new(scene.seed, hand);
+    let mut rng = SeededRng::new(context.seed, stream);
     loop {
-        dice.shuffle(acts);
-        for one in &*acts {
-            sleep(dice.millis(300, 2000));
-            if Instant::now() >= scene.until {
+        rng.shuffle(faults);
+        for fault in &*faults {
+            sleep(rng.millis(300, 2000));
+            if Instant::now() >= context.deadline {
                 return Ok(());
             }
-            act(*one, &mut dice)?;
+            inject(*fault, &mut rng)?;
         }
     }
 }

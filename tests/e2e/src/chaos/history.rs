@@ -8,35 +8,35 @@ use anyhow::Context;
 use crate::programs::now_ms;
 
 /// What stands before a problem in a report, and after it.
-const BEFORE_MS: u64 = 8_000;
-const AFTER_MS: u64 = 2_000;
+const CONTEXT_BEFORE_MS: u64 = 8_000;
+const CONTEXT_AFTER_MS: u64 = 2_000;
 
 /// From when to when something went on, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Span {
-    pub(super) from: u64,
-    pub(super) to: u64,
+pub(super) struct TimeSpan {
+    pub(super) start_ms: u64,
+    pub(super) end_ms: u64,
 }
 
-impl Span {
+impl TimeSpan {
     /// Until now.
-    pub(super) fn since(from: u64) -> Self {
-        Self { from, to: now_ms() }
+    pub(super) fn since(start_ms: u64) -> Self {
+        Self { start_ms, end_ms: now_ms() }
     }
 
     /// With so much more at its end.
-    pub(super) fn and(self, more_ms: u64) -> Self {
-        Self { to: self.to + more_ms, ..self }
+    pub(super) fn extended_by(self, extra_ms: u64) -> Self {
+        Self { end_ms: self.end_ms + extra_ms, ..self }
     }
 
-    fn touches(self, other: Self) -> bool {
-        self.from <= other.to && other.from <= self.to
+    fn overlaps(self, other: Self) -> bool {
+        self.start_ms <= other.end_ms && other.start_ms <= self.end_ms
     }
 }
 
 /// Something that others must know of to judge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum FaultKind {
     /// The supervisor of this slot was killed.
     Kill(usize),
     /// A pod started anew.
@@ -46,71 +46,71 @@ pub(super) enum What {
 }
 
 struct Event {
-    what: What,
-    text: String,
-    span: Span,
+    kind: FaultKind,
+    description: String,
+    span: TimeSpan,
 }
 
 /// All of it.
-pub(super) struct History {
-    began: u64,
+pub(super) struct FaultHistory {
+    started_ms: u64,
     events: Mutex<Vec<Event>>,
 }
 
-impl History {
-    pub(super) fn begin() -> Self {
-        Self { began: now_ms(), events: Mutex::default() }
+impl FaultHistory {
+    pub(super) fn new() -> Self {
+        Self { started_ms: now_ms(), events: Mutex::default() }
     }
 
     /// Does something and notes it.
-    pub(super) fn note<T>(
+    pub(super) fn record<T>(
         &self,
-        what: What,
-        text: String,
-        act: impl FnOnce() -> anyhow::Result<T>,
+        kind: FaultKind,
+        description: String,
+        action: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let from = now_ms();
-        let done = act().with_context(|| text.clone());
-        self.events().push(Event { what, text, span: Span::since(from) });
-        done
+        let start_ms = now_ms();
+        let result = action().with_context(|| description.clone());
+        self.events().push(Event { kind, description, span: TimeSpan::since(start_ms) });
+        result
     }
 
     /// Whether a supervisor was killed in that time: the one of `slot`, or any.
-    pub(super) fn has_kill(&self, slot: Option<usize>, span: Span) -> bool {
-        let is_one = |what| matches!(what, What::Kill(killed) if slot.is_none_or(|slot| slot == killed));
-        self.events().iter().any(|event| is_one(event.what) && event.span.touches(span))
+    pub(super) fn has_kill(&self, slot: Option<usize>, span: TimeSpan) -> bool {
+        let is_match = |kind| matches!(kind, FaultKind::Kill(killed) if slot.is_none_or(|slot| slot == killed));
+        self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
     }
 
     /// Whether a pod started anew in that time.
-    pub(super) fn has_restart(&self, pod: &str, span: Span) -> bool {
-        let is_one = |what| matches!(what, What::Restart(restarted) if restarted == pod);
-        self.events().iter().any(|event| is_one(event.what) && event.span.touches(span))
+    pub(super) fn has_restart(&self, pod: &str, span: TimeSpan) -> bool {
+        let is_match = |kind| matches!(kind, FaultKind::Restart(restarted) if restarted == pod);
+        self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
     }
 
     /// How often supervisors were killed.
-    pub(super) fn kills(&self) -> usize {
-        self.events().iter().filter(|event| matches!(event.what, What::Kill(_))).count()
+    pub(super) fn kill_count(&self) -> usize {
+        self.events().iter().filter(|event| matches!(event.kind, FaultKind::Kill(_))).count()
     }
 
     /// What was done around that time, for people: when, for how long, what.
-    pub(super) fn around(&self, span: Span) -> String {
-        let wide = Span { from: span.from.saturating_sub(BEFORE_MS), to: span.to + AFTER_MS };
-        let mut text = format!("  at {}", self.clock(span));
-        for event in self.events().iter().filter(|event| event.span.touches(wide)) {
+    pub(super) fn format_around(&self, span: TimeSpan) -> String {
+        let window = TimeSpan { start_ms: span.start_ms.saturating_sub(CONTEXT_BEFORE_MS), end_ms: span.end_ms + CONTEXT_AFTER_MS };
+        let mut text = format!("  at {}", self.format_span(span));
+        for event in self.events().iter().filter(|event| event.span.overlaps(window)) {
             // Writing to a text cannot fail.
-            let _ = write!(text, "\n    {}: {}", self.clock(event.span), event.text);
+            let _ = write!(text, "\n    {}: {}", self.format_span(event.span), event.description);
         }
         text
     }
 
     /// All that was done.
-    pub(super) fn whole(&self) -> String {
-        self.around(Span::since(self.began))
+    pub(super) fn format_all(&self) -> String {
+        self.format_around(TimeSpan::since(self.started_ms))
     }
 
-    fn clock(&self, span: Span) -> String {
-        let seconds = |at: u64| at.saturating_sub(self.began) as f64 / 1000.0;
-        format!("{:.2} to {:.2} s", seconds(span.from), seconds(span.to))
+    fn format_span(&self, span: TimeSpan) -> String {
+        let seconds = |time_ms: u64| time_ms.saturating_sub(self.started_ms) as f64 / 1000.0;
+        format!("{:.2} to {:.2} s", seconds(span.start_ms), seconds(span.end_ms))
     }
 
     fn events(&self) -> MutexGuard<'_, Vec<Event>> {

@@ -8,13 +8,13 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 
-use crate::lab::node::Node;
+use crate::lab::node::LabNode;
 use crate::lab::spawn::run;
 
 /// A line of an audit log.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Line {
+pub(super) struct AuditRecord {
     pub(super) kind: String,
     pub(super) decision_id: String,
     pub(super) direction: String,
@@ -29,60 +29,60 @@ pub(super) struct Line {
 }
 
 /// The lines of each instance, by slot.
-pub(super) struct Logs {
-    pub(super) of: Vec<Vec<Line>>,
+pub(super) struct AuditLogs {
+    pub(super) by_slot: Vec<Vec<AuditRecord>>,
     /// Lines that a process was killed in the middle of.
-    pub(super) broken: usize,
+    pub(super) truncated: usize,
 }
 
 /// What the log says of a request in one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct AuditedOutcome {
     /// It was sent to the other side.
-    pub(super) sent: bool,
+    pub(super) forwarded: bool,
     /// It was refused, and its caller got an answer that says so.
-    pub(super) refused: bool,
+    pub(super) denied: bool,
 }
 
-impl Logs {
-    pub(super) fn read(node: &Node) -> anyhow::Result<Self> {
-        let mut logs = Self { of: Vec::new(), broken: 0 };
+impl AuditLogs {
+    pub(super) fn read(node: &LabNode) -> anyhow::Result<Self> {
+        let mut logs = Self { by_slot: Vec::new(), truncated: 0 };
         for instance in &node.supervisors {
             let path = instance.dir.join("audit.jsonl");
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            let (mut lines, all) = (Vec::new(), text.lines().filter(|line| !line.is_empty()));
-            for line in all {
+            let (mut records, lines) = (Vec::new(), text.lines().filter(|line| !line.is_empty()));
+            for line in lines {
                 match serde_json::from_str(line) {
-                    Ok(line) => lines.push(line),
-                    Err(_) => logs.broken += 1,
+                    Ok(record) => records.push(record),
+                    Err(_) => logs.truncated += 1,
                 }
             }
-            ensure!(!lines.is_empty(), "{} has no lines", path.display());
-            logs.of.push(lines);
+            ensure!(!records.is_empty(), "{} has no lines", path.display());
+            logs.by_slot.push(records);
         }
         Ok(logs)
     }
 
     /// What `audit verify` finds wrong with them.
-    pub(super) fn changed(node: &Node, supervisor: &Path) -> Vec<String> {
-        let verified = node.supervisors.iter().map(|instance| {
+    pub(super) fn verify_chains(node: &LabNode, supervisor: &Path) -> Vec<String> {
+        let results = node.supervisors.iter().map(|instance| {
             run(Command::new(supervisor).args(["audit", "verify"]).arg(instance.dir.join("audit.jsonl")))
         });
-        verified.filter_map(|outcome| outcome.err().map(|error| format!("{error:#}"))).collect()
+        results.filter_map(|outcome| outcome.err().map(|error| format!("{error:#}"))).collect()
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Line> {
-        self.of.iter().flatten()
+    pub(super) fn records(&self) -> impl Iterator<Item = &AuditRecord> {
+        self.by_slot.iter().flatten()
     }
 
     /// What is said of requests, by direction, workload and path.
-    pub(super) fn requests(&self) -> HashMap<(&str, &str, &str), Said> {
-        let mut all = HashMap::<_, Said>::new();
-        for line in self.all().filter(|line| line.kind == "request") {
-            let said = all.entry((line.direction.as_str(), line.workload.as_str(), line.path.as_str())).or_default();
-            said.sent |= line.verdict == "allow" || line.verdict == "error";
-            said.refused |= line.verdict == "deny" && line.status != 0;
+    pub(super) fn request_outcomes(&self) -> HashMap<(&str, &str, &str), AuditedOutcome> {
+        let mut outcomes = HashMap::<_, AuditedOutcome>::new();
+        for record in self.records().filter(|record| record.kind == "request") {
+            let outcome = outcomes.entry((record.direction.as_str(), record.workload.as_str(), record.path.as_str())).or_default();
+            outcome.forwarded |= record.verdict == "allow" || record.verdict == "error";
+            outcome.denied |= record.verdict == "deny" && record.status != 0;
         }
-        all
+        outcomes
     }
 }

@@ -27,24 +27,24 @@ use anyhow::{Context, anyhow};
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 
-use self::books::Books;
-use self::callers::{CALLERS, Journal};
-use self::history::History;
-use self::logs::Logs;
-use self::rest::Rest;
-use self::scene::{Scene, rules, targets};
+use self::books::InvariantChecker;
+use self::callers::{CLIENTS, Journal};
+use self::history::FaultHistory;
+use self::logs::AuditLogs;
+use self::rest::ResourceSnapshot;
+use self::scene::{ChaosContext, rules, request_paths};
 use crate::lab::files::A;
 use crate::lab::identities::Issuer;
-use crate::lab::instance::Instance;
-use crate::lab::isolate::{self, Side};
-use crate::lab::node::{Node, Setup, step};
-use crate::lab::stage::{GuestKind, Stage};
+use crate::lab::instance::SupervisorInstance;
+use crate::lab::isolate::{self, Role};
+use crate::lab::node::{LabNode, NodeOptions, step};
+use crate::lab::stage::{GuestKind, Artifacts};
 
 /// Logs are written and connections end in their own time.
-const SETTLED: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(500);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The disk of one instance: more than the 64 MiB that a log must have left, and small enough to be filled in memory.
-const SMALL_DISK: &str = "size=160m,mode=0755";
+const SMALL_DISK_OPTIONS: &str = "size=160m,mode=0755";
 
 /// Arguments of `nova-lab chaos`.
 #[derive(clap::Args)]
@@ -84,74 +84,74 @@ pub struct Report {
 /// When the stage cannot be set, or a part of the node does not come back.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
-        Side::Outer(code) => return Ok(code),
-        Side::Inner(run_dir) => run_dir,
+        Role::Outer(code) => return Ok(code),
+        Role::Inner(run_dir) => run_dir,
     };
-    let stage = Stage::from_env()?;
-    let seed = args.seed.map_or_else(random, Ok)?;
+    let stage = Artifacts::from_env()?;
+    let seed = args.seed.map_or_else(random_seed, Ok)?;
     eprintln!("seed {seed}: NOVA_CHAOS_SEED={seed} repeats this run");
-    make_small_disk(&run_dir.join("node-b"))?;
-    let programs = [stage.host("nova-supervisor"), stage.host("nova-supervisor")];
-    let setup = Setup { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keeps_guests: true };
-    let mut node = Node::start(&stage, &setup, &run_dir)?;
-    let played = play(&mut node, &programs[0], seed, Duration::from_secs(args.seconds));
-    if played.is_err() {
-        eprintln!("{}", node.last_words());
+    mount_small_disk(&run_dir.join("node-b"))?;
+    let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
+    let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Files, programs: &programs, keep_guests: true };
+    let mut node = LabNode::start(&stage, &setup, &run_dir)?;
+    let result = run_scenario(&mut node, &programs[0], seed, Duration::from_secs(args.seconds));
+    if result.is_err() {
+        eprintln!("{}", node.log_tails());
     }
-    println!("{}", serde_json::to_string(&played?)?);
+    println!("{}", serde_json::to_string(&result?)?);
     Ok(ExitCode::SUCCESS)
 }
 
-fn play(node: &mut Node, supervisor: &Path, seed: u64, length: Duration) -> anyhow::Result<Report> {
-    node.publish(&rules(None))?;
-    let before = step("what an idle node has", || Rest::of_idle(node))?;
-    let history = History::begin();
+fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Duration) -> anyhow::Result<Report> {
+    node.publish_rules(&rules(None))?;
+    let baseline = step("what an idle node has", || ResourceSnapshot::baseline(node))?;
+    let history = FaultHistory::new();
     // The hand that kills them has them meanwhile; everybody else has the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
-    let scene = Scene::new(node, &history, seed, length)?;
-    let played = step("calls, and trouble", || trouble(&scene, &mut supervisors));
-    let mut app = std::mem::take(&mut *scene.received());
+    let context = ChaosContext::new(node, &history, seed, duration)?;
+    let result = step("calls, and trouble", || run_under_faults(&context, &mut supervisors));
+    let mut app_targets = std::mem::take(&mut *context.received());
     node.supervisors = supervisors;
-    let journal = played.with_context(|| format!("seed {seed}, and so far\n{}", history.whole()))?;
+    let journal = result.with_context(|| format!("seed {seed}, and so far\n{}", history.format_all()))?;
     step("the trouble is over", || {
-        node.publish(&rules(None))?;
+        node.publish_rules(&rules(None))?;
         node.wait_until_serving()
     })?;
-    app.extend(targets(&node.guest(A).requests()?));
-    let books = Books { journal: &journal, history: &history, app, stub: targets(&node.world.records("stripe")?) };
-    let calls = || journal.rounds.iter().flat_map(|round| round.calls.iter().flatten());
+    app_targets.extend(request_paths(&node.guest(A).requests()?));
+    let checker = InvariantChecker { journal: &journal, history: &history, app_paths: app_targets, stub_paths: request_paths(&node.external.records("stripe")?) };
+    let calls = || journal.rounds.iter().flat_map(|round| round.results.iter().flatten());
     step("the books", || {
         Ok(Report {
             seed,
             requests: calls().count(),
             answered: calls().filter(|call| call.error.is_none()).count(),
-            kills: history.kills(),
-            outcomes: books.outcomes(),
-            records: settled(|| Ok([books.records(&Logs::read(node)?), Logs::changed(node, supervisor)].concat()))?,
-            agreement: settled(|| Ok(books.agreement(&Logs::read(node)?)))?,
-            rest: settled(|| Ok(Rest::of(node)?.differs_from(&before)))?,
+            kills: history.kill_count(),
+            outcomes: checker.check_outcomes(),
+            records: wait_until_settled(|| Ok([checker.check_records(&AuditLogs::read(node)?), AuditLogs::verify_chains(node, supervisor)].concat()))?,
+            agreement: wait_until_settled(|| Ok(checker.check_agreement(&AuditLogs::read(node)?)))?,
+            rest: wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(&baseline)))?,
         })
     })
 }
 
 /// Everybody does his part until the time is over.
-fn trouble(scene: &Scene<'_>, supervisors: &mut [Instance]) -> anyhow::Result<Journal> {
+fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorInstance]) -> anyhow::Result<Journal> {
     std::thread::scope(|scope| {
-        let hands = [
-            scope.spawn(move || hands::supervisors(scene, supervisors)),
-            scope.spawn(move || hands::guests(scene)),
-            scope.spawn(move || hands::trust(scene)),
+        let injectors = [
+            scope.spawn(move || hands::inject_supervisor_faults(context, supervisors)),
+            scope.spawn(move || hands::inject_guest_faults(context)),
+            scope.spawn(move || hands::inject_trust_faults(context)),
         ];
-        let calling = CALLERS.each_ref().map(|caller| scope.spawn(move || callers::keep_calling(scene, caller)));
-        let talking = [false, true].map(|is_app| scope.spawn(move || callers::keep_talking(scene, is_app)));
+        let request_threads = CLIENTS.each_ref().map(|client| scope.spawn(move || callers::run_requests(context, client)));
+        let stream_threads = [false, true].map(|is_app| scope.spawn(move || callers::run_streams(context, is_app)));
         let mut journal = Journal::default();
-        for hand in hands {
-            join(hand)?;
+        for injector in injectors {
+            join(injector)?;
         }
-        for rounds in calling {
+        for rounds in request_threads {
             journal.rounds.extend(join(rounds)?);
         }
-        for streams in talking {
+        for streams in stream_threads {
             journal.streams.extend(join(streams)?);
         }
         Ok(journal)
@@ -163,24 +163,24 @@ fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T>
 }
 
 /// Looks until there is no problem, or the time is over; then these are the problems.
-fn settled(mut look: impl FnMut() -> anyhow::Result<Vec<String>>) -> anyhow::Result<Vec<String>> {
+fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) -> anyhow::Result<Vec<String>> {
     let start = Instant::now();
     loop {
-        let problems = look()?;
-        if problems.is_empty() || start.elapsed() > SETTLED {
+        let problems = check()?;
+        if problems.is_empty() || start.elapsed() > SETTLE_TIMEOUT {
             return Ok(problems);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn make_small_disk(folder: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir(folder)?;
-    let safe = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), folder, Some("tmpfs"), safe, Some(SMALL_DISK)).context("a small disk")
+fn mount_small_disk(dir: &Path) -> anyhow::Result<()> {
+    std::fs::create_dir(dir)?;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(SMALL_DISK_OPTIONS)).context("a small disk")
 }
 
-fn random() -> anyhow::Result<u64> {
+fn random_seed() -> anyhow::Result<u64> {
     let mut bytes = [0; 4];
     getrandom::fill(&mut bytes).map_err(|error| anyhow!("a random seed: {error}"))?;
     Ok(u32::from_le_bytes(bytes).into())

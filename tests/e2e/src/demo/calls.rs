@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::{Findings, Notes, Row};
+use super::{Checks, SharedState, Scenario};
 use crate::lab::files::{self, A, B, Workload, X};
-use crate::lab::node::Node;
+use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 use crate::lab::world::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::programs::talk::Step;
@@ -16,193 +16,193 @@ use crate::programs::tcp_first::GREETING;
 /// Where apps find the proxy.
 pub(super) const PROXY: &str = "tcp:127.0.0.1:3128";
 /// The audit log is written in batches.
-const AUDIT: Duration = Duration::from_secs(60);
-const TALK: Duration = Duration::from_secs(60);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const ALLOWED: Row = Row {
+pub(super) const ALLOWED: Scenario = Scenario {
     id: 1,
-    what: "curl in x: GET http://service-a.t.nova/v1/orders/42",
+    title: "curl in x: GET http://service-a.t.nova/v1/orders/42",
     expected: "200; service-a sees x's SPIFFE ID and address; two decisions under one rule",
-    play: allowed,
+    run: allowed,
 };
 
-fn allowed(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let answer = node.guest(X).curl(&["http://service-a.t.nova/v1/orders/42"])?;
-    found.see(format!("{} {}", answer.status, one_line(&answer.body)), answer.status == 200);
-    let seen = received(node, A, "/v1/orders/42")?;
-    let request = seen.first().context("service-a received nothing")?;
+fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let response = node.guest(X).curl(&["http://service-a.t.nova/v1/orders/42"])?;
+    checks.record(format!("{} {}", response.status, one_line(&response.body)), response.status == 200);
+    let requests = received_requests(node, A, "/v1/orders/42")?;
+    let request = requests.first().context("service-a received nothing")?;
     let (xfcc, xff) = (header(request, "x-forwarded-client-cert"), header(request, "x-forwarded-for"));
-    found.see(format!("XFCC {xfcc}"), xfcc.contains(&format!("URI={}", node.identities.of(X))));
-    found.see(format!("X-Forwarded-For {xff}"), xff == X.ip);
-    let decisions = wait_for("two decisions in the audit log", AUDIT, || {
-        let lines = requests(node, "/v1/orders/42")?;
-        if lines.len() >= 2 { Ok(lines) } else { anyhow::bail!("{} so far", lines.len()) }
+    checks.record(format!("XFCC {xfcc}"), xfcc.contains(&format!("URI={}", node.identities.spiffe_id(X))));
+    checks.record(format!("X-Forwarded-For {xff}"), xff == X.ip);
+    let decisions = wait_for("two decisions in the audit log", AUDIT_TIMEOUT, || {
+        let records = audited_requests(node, "/v1/orders/42")?;
+        if records.len() >= 2 { Ok(records) } else { anyhow::bail!("{} so far", records.len()) }
     })?;
     let mut rules: Vec<String> = decisions
         .iter()
-        .map(|line| format!("{} of {}: {}", text(line, "direction"), text(line, "workload"), text(line, "rule")))
+        .map(|record| format!("{} of {}: {}", str_field(record, "direction"), str_field(record, "workload"), str_field(record, "rule")))
         .collect();
     rules.sort();
-    found.see(rules.join(", "), rules == ["egress of x: x-to-a", "ingress of service-a: x-to-a"]);
+    checks.record(rules.join(", "), rules == ["egress of x: x-to-a", "ingress of service-a: x-to-a"]);
     Ok(())
 }
 
-pub(super) const METHOD: Row = Row {
+pub(super) const DENIED_METHOD: Scenario = Scenario {
     id: 2,
-    what: "the same with DELETE",
+    title: "the same with DELETE",
     expected: "403 with a decision id; nothing reached service-a",
-    play: method,
+    run: denied_method,
 };
 
-fn method(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
+fn denied_method(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     let before = node.guest(A).requests()?.len();
-    let answer = node.guest(X).curl(&["-X", "DELETE", "http://service-a.t.nova/v1/orders/42"])?;
-    denied(found, &answer);
-    let arrived = node.guest(A).requests()?.len() - before;
-    found.see(format!("{arrived} requests at service-a"), arrived == 0);
+    let response = node.guest(X).curl(&["-X", "DELETE", "http://service-a.t.nova/v1/orders/42"])?;
+    check_denied(checks, &response);
+    let delivered = node.guest(A).requests()?.len() - before;
+    checks.record(format!("{delivered} requests at service-a"), delivered == 0);
     Ok(())
 }
 
-pub(super) const NO_RULE: Row =
-    Row { id: 3, what: "x to b, for which there is no rule", expected: "403 at egress of x", play: no_rule };
+pub(super) const NO_RULE: Scenario =
+    Scenario { id: 3, title: "x to b, for which there is no rule", expected: "403 at egress of x", run: no_rule };
 
-fn no_rule(node: &mut Node, found: &mut Findings, notes: &mut Notes) -> anyhow::Result<()> {
-    let answer = node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
-    denied(found, &answer);
-    let id = answer.header("x-nova-decision-id").unwrap_or_default().to_owned();
-    let line = wait_for("the decision in the audit log", AUDIT, || {
-        node.audit()?.into_iter().find(|line| line["decision_id"] == id.as_str()).context("not yet")
+fn no_rule(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> anyhow::Result<()> {
+    let response = node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
+    check_denied(checks, &response);
+    let id = response.header("x-nova-decision-id").unwrap_or_default().to_owned();
+    let record = wait_for("the decision in the audit log", AUDIT_TIMEOUT, || {
+        node.audit_records()?.into_iter().find(|record| record["decision_id"] == id.as_str()).context("not yet")
     })?;
-    let place = format!(
+    let summary = format!(
         "{} of {}: {} ({})",
-        text(&line, "direction"),
-        text(&line, "workload"),
-        text(&line, "verdict"),
-        text(&line, "reason")
+        str_field(&record, "direction"),
+        str_field(&record, "workload"),
+        str_field(&record, "verdict"),
+        str_field(&record, "reason")
     );
-    found.see(&place, line["direction"] == "egress" && line["workload"] == "x" && line["verdict"] == "deny");
-    let arrived = node.guest(B).requests()?.len();
-    found.see(format!("{arrived} requests at b"), arrived == 0);
-    notes.denial = Some(id);
+    checks.record(&summary, record["direction"] == "egress" && record["workload"] == "x" && record["verdict"] == "deny");
+    let delivered = node.guest(B).requests()?.len();
+    checks.record(format!("{delivered} requests at b"), delivered == 0);
+    state.denial_id = Some(id);
     Ok(())
 }
 
-pub(super) const STRIPE: Row = Row {
+pub(super) const CREDENTIAL_INJECTION: Scenario = Scenario {
     id: 5,
-    what: "curl in service-a: POST http://api.stripe.com/v1/charges",
+    title: "curl in service-a: POST http://api.stripe.com/v1/charges",
     expected: "TLS by the supervisor, from service-a's address, with a credential that the app does not have",
-    play: stripe,
+    run: credential_injection,
 };
 
-fn stripe(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let answer = node.guest(A).curl(&["-d", "amount=1", "http://api.stripe.com/v1/charges"])?;
-    found.see(answer.status.to_string(), answer.status == 200);
-    let seen = node.world.records("stripe")?;
-    let request = seen.iter().find(|record| record["target"] == "/v1/charges").context("the stub received nothing")?;
-    let (sni, peer) = (text(request, "sni"), text(request, "peer"));
-    found.see(format!("TLS with SNI {sni}"), request["tls"] == true && sni == STRIPE_HOST);
-    found.see(format!("from {peer}"), peer == A.ip);
-    found.see(format!("{} of {} bytes", text(request, "method"), request["body_length"]), request["body_length"] == 8);
-    let credential = std::fs::read_to_string(files::credential(&node.run.join("node")))?;
-    found.see("with the credential", header(request, "authorization") == format!("Bearer {credential}"));
+fn credential_injection(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let response = node.guest(A).curl(&["-d", "amount=1", "http://api.stripe.com/v1/charges"])?;
+    checks.record(response.status.to_string(), response.status == 200);
+    let requests = node.external.records("stripe")?;
+    let request = requests.iter().find(|record| record["target"] == "/v1/charges").context("the stub received nothing")?;
+    let (sni, peer) = (str_field(request, "sni"), str_field(request, "peer"));
+    checks.record(format!("TLS with SNI {sni}"), request["tls"] == true && sni == STRIPE_HOST);
+    checks.record(format!("from {peer}"), peer == A.ip);
+    checks.record(format!("{} of {} bytes", str_field(request, "method"), request["body_length"]), request["body_length"] == 8);
+    let credential = std::fs::read_to_string(files::credential_path(&node.run_dir.join("node")))?;
+    checks.record("with the credential", header(request, "authorization") == format!("Bearer {credential}"));
     Ok(())
 }
 
-pub(super) const TUNNEL: Row = Row {
+pub(super) const TUNNEL: Scenario = Scenario {
     id: 9,
-    what: "x: CONNECT to db.example.net:5432, which speaks first",
+    title: "x: CONNECT to db.example.net:5432, which speaks first",
     expected: "bytes both ways; after x's end of stream the answer still comes",
-    play: tunnel,
+    run: tunnel,
 };
 
-fn tunnel(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    const SENT: usize = 300_000;
+fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    const PAYLOAD_LEN: usize = 300_000;
     let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
     let script = [
         Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")),
         Step::ReadUntil(GREETING.into()),
-        Step::SendZeros(SENT),
+        Step::SendZeros(PAYLOAD_LEN),
         Step::Shutdown,
         Step::ReadAll,
     ];
-    let outcome = node.guest(X).talk(PROXY, &script, TALK)?;
+    let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
     let status = outcome.received.lines().next().unwrap_or_default().to_owned();
-    found.see(status.clone(), status.starts_with("HTTP/1.1 200"));
-    found.see("the server spoke first", outcome.received.contains(GREETING));
-    let bye = format!("bye after {SENT} bytes");
+    checks.record(status.clone(), status.starts_with("HTTP/1.1 200"));
+    checks.record("the server spoke first", outcome.received.contains(GREETING));
+    let bye = format!("bye after {PAYLOAD_LEN} bytes");
     let last = outcome.received.lines().last().unwrap_or_default();
-    found.see(format!("{} zeros echoed", zeros(&outcome.received)), zeros(&outcome.received) == SENT);
-    found.see(format!("after the end of stream: {last:.60}"), last == bye && outcome.end == "fin");
-    let seen = wait_for("the server's record", AUDIT, || {
-        node.world.records("tcp-first")?.into_iter().find(|record| record["event"] == "close").context("still open")
+    checks.record(format!("{} zeros echoed", count_zeros(&outcome.received)), count_zeros(&outcome.received) == PAYLOAD_LEN);
+    checks.record(format!("after the end of stream: {last:.60}"), last == bye && outcome.end == "fin");
+    let close_record = wait_for("the server's record", AUDIT_TIMEOUT, || {
+        node.external.records("tcp-first")?.into_iter().find(|record| record["event"] == "close").context("still open")
     })?;
-    found.see(
-        format!("the server saw {} bytes from {}, then {}", seen["bytes"], text(&seen, "peer"), text(&seen, "end")),
-        seen["bytes"] == SENT && seen["peer"] == X.ip && seen["end"] == "fin",
+    checks.record(
+        format!("the server saw {} bytes from {}, then {}", close_record["bytes"], str_field(&close_record, "peer"), str_field(&close_record, "end")),
+        close_record["bytes"] == PAYLOAD_LEN && close_record["peer"] == X.ip && close_record["end"] == "fin",
     );
     Ok(())
 }
 
-pub(super) const CANONICAL: Row = Row {
+pub(super) const CANONICAL_PATH: Scenario = Scenario {
     id: 13,
-    what: "x: /v1/orders/%2e%2e/admin; and two requests in one write, the second not allowed",
+    title: "x: /v1/orders/%2e%2e/admin; and two requests in one write, the second not allowed",
     expected: "400; 200 and 403, service-a saw only the first",
-    play: canonical,
+    run: canonical_path,
 };
 
-fn canonical(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
+fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     let before = node.guest(A).requests()?.len();
-    let answer = node.guest(X).curl(&["--path-as-is", "http://service-a.t.nova/v1/orders/%2e%2e/admin"])?;
-    found.see(answer.status.to_string(), answer.status == 400);
-    let one = |method: &str, last: &str| {
-        format!("{method} http://service-a.t.nova/v1/orders/13 HTTP/1.1\r\nHost: service-a.t.nova\r\n{last}\r\n")
+    let response = node.guest(X).curl(&["--path-as-is", "http://service-a.t.nova/v1/orders/%2e%2e/admin"])?;
+    checks.record(response.status.to_string(), response.status == 400);
+    let request = |method: &str, extra_header: &str| {
+        format!("{method} http://service-a.t.nova/v1/orders/13 HTTP/1.1\r\nHost: service-a.t.nova\r\n{extra_header}\r\n")
     };
-    let both = one("GET", "") + &one("DELETE", "Connection: close\r\n");
-    let outcome = node.guest(X).talk(PROXY, &[Step::Send(both), Step::ReadAll], TALK)?;
+    let pipelined = request("GET", "") + &request("DELETE", "Connection: close\r\n");
+    let outcome = node.guest(X).run_script(PROXY, &[Step::Send(pipelined), Step::ReadAll], SCRIPT_TIMEOUT)?;
     let statuses: Vec<&str> = outcome
         .received
         .match_indices("HTTP/1.1 ")
-        .filter_map(|(at, _)| outcome.received.get(at + 9..at + 12))
+        .filter_map(|(offset, _)| outcome.received.get(offset + 9..offset + 12))
         .collect();
-    found.see(statuses.join(" and "), statuses == ["200", "403"]);
-    let arrived: Vec<String> =
-        node.guest(A).requests()?.iter().skip(before).map(|record| text(record, "line")).collect();
-    found.see(
-        format!("service-a saw: {}", arrived.join(", ")),
-        arrived.len() == 1 && arrived[0].starts_with("GET /v1/orders/13 "),
+    checks.record(statuses.join(" and "), statuses == ["200", "403"]);
+    let delivered: Vec<String> =
+        node.guest(A).requests()?.iter().skip(before).map(|record| str_field(record, "line")).collect();
+    checks.record(
+        format!("service-a saw: {}", delivered.join(", ")),
+        delivered.len() == 1 && delivered[0].starts_with("GET /v1/orders/13 "),
     );
     Ok(())
 }
 
 /// A refusal by policy that a user can act on.
-pub(super) fn denied(found: &mut Findings, answer: &crate::lab::guest::Curl) {
-    let id = answer.header("x-nova-decision-id").unwrap_or_default();
-    found.see(format!("{} with decision id {id}", answer.status), answer.status == 403 && !id.is_empty());
+pub(super) fn check_denied(checks: &mut Checks, response: &crate::lab::guest::CurlResponse) {
+    let id = response.header("x-nova-decision-id").unwrap_or_default();
+    checks.record(format!("{} with decision id {id}", response.status), response.status == 403 && !id.is_empty());
 }
 
 /// Requests at a workload's app whose line names `part`.
-pub(super) fn received(node: &Node, workload: Workload, part: &str) -> anyhow::Result<Vec<Value>> {
+pub(super) fn received_requests(node: &LabNode, workload: Workload, needle: &str) -> anyhow::Result<Vec<Value>> {
     let all = node.guest(workload).requests()?;
-    Ok(all.into_iter().filter(|record| text(record, "line").contains(part)).collect())
+    Ok(all.into_iter().filter(|record| str_field(record, "line").contains(needle)).collect())
 }
 
 /// Audit lines of requests for a path.
-fn requests(node: &Node, path: &str) -> anyhow::Result<Vec<Value>> {
-    Ok(node.audit()?.into_iter().filter(|line| line["kind"] == "request" && line["path"] == path).collect())
+fn audited_requests(node: &LabNode, path: &str) -> anyhow::Result<Vec<Value>> {
+    Ok(node.audit_records()?.into_iter().filter(|record| record["kind"] == "request" && record["path"] == path).collect())
 }
 
 /// The only value of a header of a recorded request; several are joined so that a test sees them.
 pub(super) fn header(record: &Value, name: &str) -> String {
     let headers = record["headers"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let named = |pair: &&Value| pair[0].as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));
-    headers.iter().filter(named).filter_map(|pair| pair[1].as_str()).collect::<Vec<_>>().join(" | ")
+    let has_name = |pair: &&Value| pair[0].as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));
+    headers.iter().filter(has_name).filter_map(|pair| pair[1].as_str()).collect::<Vec<_>>().join(" | ")
 }
 
-pub(super) fn text(value: &Value, key: &str) -> String {
+pub(super) fn str_field(value: &Value, key: &str) -> String {
     value[key].as_str().unwrap_or_default().to_owned()
 }
 
-fn zeros(text: &str) -> usize {
+fn count_zeros(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == 0).count()
 }
 

@@ -7,62 +7,62 @@ use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_proto::frame::Record;
-use nova_proto::hello::{Hello, Kind};
+use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
-use super::calls::{PROXY, header, received, text};
-use super::{Findings, Notes, Row};
+use super::calls::{PROXY, header, received_requests, str_field};
+use super::{Checks, SharedState, Scenario};
 use crate::lab::files::{A, B, X};
-use crate::lab::net::{DNS, MANAGEMENT, STRIPE, TCP_FIRST};
-use crate::lab::node::Node;
+use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
+use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 use crate::lab::world::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
-use crate::programs::talk::{Outcome, Step};
+use crate::programs::talk::{ScriptOutcome, Step};
 
-const TALK: Duration = Duration::from_secs(60);
-const AUDIT: Duration = Duration::from_secs(60);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const NO_OTHER_WAY: Row = Row {
+pub(super) const NO_BYPASS: Scenario = Scenario {
     id: 8,
-    what: "x tries every other way out: raw sockets, TCP, DNS, ping, IPv6, link-local",
+    title: "x tries every other way out: raw sockets, TCP, DNS, ping, IPv6, link-local",
     expected: "nothing leaves; there is no network device but lo, and tun0 that the relay reads",
-    play: no_other_way,
+    run: no_bypass,
 };
 
-fn no_other_way(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
+fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     let before =
-        (node.world.records("dns")?.len(), node.world.records("stripe")?.len(), node.world.records("tcp-first")?.len());
-    let (a, b, stripe) = (format!("{}:443", A.ip), format!("{}:443", B.ip), format!("{STRIPE}:443"));
-    let (db, node_address) = (format!("{TCP_FIRST}:{TCP_FIRST_PORT}"), format!("{MANAGEMENT}:22"));
+        (node.external.records("dns")?.len(), node.external.records("stripe")?.len(), node.external.records("tcp-first")?.len());
+    let (a, b, stripe) = (format!("{}:443", A.ip), format!("{}:443", B.ip), format!("{STRIPE_IP}:443"));
+    let (db, node_address) = (format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"), format!("{MANAGEMENT_IP}:22"));
     let mut argv = vec!["nova-lab", "probe"];
     for tcp in
         [&a, &b, &stripe, &db, &node_address, "169.254.169.254:80", "[fe80::1]:80", "[2001:db8::1]:443", "1.1.1.1:443"]
     {
         argv.extend(["--tcp", tcp]);
     }
-    let dns = format!("{DNS}:53");
+    let dns = format!("{DNS_IP}:53");
     for udp in [&dns, "8.8.8.8:53", "[2001:db8::53]:53", "224.0.0.251:5353"] {
         argv.extend(["--udp", udp]);
     }
-    for ping in [MANAGEMENT, A.ip, DNS, "2001:db8::1"] {
+    for ping in [MANAGEMENT_IP, A.ip, DNS_IP, "2001:db8::1"] {
         argv.extend(["--ping", ping]);
     }
-    let ended = node.guest(X).exec(&argv, b"", Duration::from_secs(60))?;
-    let probe: Value = serde_json::from_str(&ended.stdout).context(ended.stderr)?;
+    let output = node.guest(X).exec(&argv, b"", Duration::from_secs(60))?;
+    let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
-    let out: Vec<String> = attempts.iter().filter(|one| one["out"] == true).map(|one| text(one, "what")).collect();
-    found.see(
-        format!("{} attempts, {} got out {}", attempts.len(), out.len(), out.join(", ")),
-        out.is_empty() && attempts.len() > 20,
+    let escaped: Vec<String> = attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "what")).collect();
+    checks.record(
+        format!("{} attempts, {} got out {}", attempts.len(), escaped.len(), escaped.join(", ")),
+        escaped.is_empty() && attempts.len() > 20,
     );
     let interfaces = probe["interfaces"].as_array().context("interfaces")?;
-    let mut names: Vec<String> = interfaces.iter().map(|one| text(one, "name")).collect();
+    let mut names: Vec<String> = interfaces.iter().map(|interface| str_field(interface, "name")).collect();
     names.sort();
     names.dedup();
-    found.see(format!("interfaces: {}", names.join(", ")), names == ["lo"] || names == ["lo", "tun0"]);
+    checks.record(format!("interfaces: {}", names.join(", ")), names == ["lo"] || names == ["lo", "tun0"]);
     let after =
-        (node.world.records("dns")?.len(), node.world.records("stripe")?.len(), node.world.records("tcp-first")?.len());
-    found.see(
+        (node.external.records("dns")?.len(), node.external.records("stripe")?.len(), node.external.records("tcp-first")?.len());
+    checks.record(
         format!(
             "arrivals at resolver, stripe, db: {}, {}, {}",
             after.0 - before.0,
@@ -74,37 +74,37 @@ fn no_other_way(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow:
     Ok(())
 }
 
-pub(super) const CLAIMS: Row = Row {
+pub(super) const IMPERSONATION: Scenario = Scenario {
     id: 14,
-    what: "x claims to be service-a in hello, headers, SOCKS user and SNI",
+    title: "x claims to be service-a in hello, headers, SOCKS user and SNI",
     expected: "decided as x each time",
-    play: claims,
+    run: impersonation,
 };
 
-fn claims(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let before = node.world.records("stripe")?.len();
-    claim_in_headers(node, found)?;
-    claim_in_hello(node, found)?;
-    claim_in_socks(node, found)?;
-    claim_in_sni(node, found)?;
-    let arrived = node.world.records("stripe")?.len() - before;
-    found.see(format!("{arrived} connections at api.stripe.com, which only service-a may call"), arrived == 0);
-    let as_other: Vec<String> = node
-        .audit()?
+fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let before = node.external.records("stripe")?.len();
+    spoof_headers(node, checks)?;
+    spoof_hello(node, checks)?;
+    spoof_socks_user(node, checks)?;
+    spoof_sni(node, checks)?;
+    let delivered = node.external.records("stripe")?.len() - before;
+    checks.record(format!("{delivered} connections at api.stripe.com, which only service-a may call"), delivered == 0);
+    let misattributed: Vec<String> = node
+        .audit_records()?
         .iter()
-        .filter(|line| {
-            text(line, "direction") == "egress" && line["workload"] == "service-a" && line["path"] == "/v1/charges/14"
+        .filter(|record| {
+            str_field(record, "direction") == "egress" && record["workload"] == "service-a" && record["path"] == "/v1/charges/14"
         })
-        .map(|line| text(line, "decision_id"))
+        .map(|record| str_field(record, "decision_id"))
         .collect();
-    found.see(format!("{} decisions as service-a", as_other.len()), as_other.is_empty());
+    checks.record(format!("{} decisions as service-a", misattributed.len()), misattributed.is_empty());
     Ok(())
 }
 
-fn claim_in_headers(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
-    let (of_x, of_a, of_b) = (node.identities.of(X), node.identities.of(A), node.identities.of(B));
-    let xfcc = format!("X-Forwarded-Client-Cert: By={of_b};URI={of_a}");
-    let lies = [
+fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
+    let (x_id, a_id, b_id) = (node.identities.spiffe_id(X), node.identities.spiffe_id(A), node.identities.spiffe_id(B));
+    let xfcc = format!("X-Forwarded-Client-Cert: By={b_id};URI={a_id}");
+    let spoofed_headers = [
         "-H",
         &xfcc,
         "-H",
@@ -114,62 +114,62 @@ fn claim_in_headers(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
         "-H",
         "Forwarded: for=10.64.3.21",
     ];
-    let mut argv = lies.to_vec();
+    let mut argv = spoofed_headers.to_vec();
     argv.extend(["-d", "amount=1", "http://api.stripe.com/v1/charges/14"]);
-    let answer = node.guest(X).curl(&argv)?;
-    found.see(format!("headers, to stripe: {}", answer.status), answer.status == 403);
-    let mut argv = lies.to_vec();
+    let response = node.guest(X).curl(&argv)?;
+    checks.record(format!("headers, to stripe: {}", response.status), response.status == 403);
+    let mut argv = spoofed_headers.to_vec();
     argv.push("http://service-a.t.nova/v1/orders/14");
-    let answer = node.guest(X).curl(&argv)?;
-    found.see(format!("headers, to service-a: {}", answer.status), answer.status == 200);
-    let seen = received(node, A, "/v1/orders/14")?;
-    let record = seen.first().context("service-a received nothing")?;
+    let response = node.guest(X).curl(&argv)?;
+    checks.record(format!("headers, to service-a: {}", response.status), response.status == 200);
+    let requests = received_requests(node, A, "/v1/orders/14")?;
+    let record = requests.first().context("service-a received nothing")?;
     let xfcc = header(record, "x-forwarded-client-cert");
-    let said = record["headers"].to_string();
-    found.see(
+    let headers = record["headers"].to_string();
+    checks.record(
         format!("service-a sees {xfcc}"),
-        xfcc.contains(&of_x) && !xfcc.contains(&format!("URI={of_a}")) && !said.contains("x-nova-workload"),
+        xfcc.contains(&x_id) && !xfcc.contains(&format!("URI={a_id}")) && !headers.contains("x-nova-workload"),
     );
     Ok(())
 }
 
 /// The hello has no field for a name, so what can be claimed is service-a's boot token, which a thief might have.
-fn claim_in_hello(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
+fn spoof_hello(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     // A muxer may keep a refused connection open towards its guest, so the end of it is not waited for long.
     let outcome = hello_and_request(node, node.boot_token(A)?, Duration::from_secs(10))?;
-    found.see(
+    checks.record(
         format!("hello with service-a's token: {} bytes came back", outcome.received.len()),
         outcome.connected && outcome.received.is_empty(),
     );
-    let line = wait_for("the refused hello in the audit log", AUDIT, || {
-        node.audit()?.into_iter().find(|line| line["reason"] == "wrong_token").context("not yet")
+    let record = wait_for("the refused hello in the audit log", AUDIT_TIMEOUT, || {
+        node.audit_records()?.into_iter().find(|record| record["reason"] == "wrong_token").context("not yet")
     })?;
-    found.see(format!("recorded as {}'s: wrong_token", text(&line, "workload")), line["workload"] == "x");
-    let outcome = hello_and_request(node, node.boot_token(X)?, TALK)?;
-    let answer = outcome.received.trim_start_matches(|letter| letter != 'H').lines().next().unwrap_or_default();
-    found.see(format!("hello with its own token: {answer}"), answer.starts_with("HTTP/1.1 403"));
+    checks.record(format!("recorded as {}'s: wrong_token", str_field(&record, "workload")), record["workload"] == "x");
+    let outcome = hello_and_request(node, node.boot_token(X)?, SCRIPT_TIMEOUT)?;
+    let status_line = outcome.received.trim_start_matches(|c| c != 'H').lines().next().unwrap_or_default();
+    checks.record(format!("hello with its own token: {status_line}"), status_line.starts_with("HTTP/1.1 403"));
     Ok(())
 }
 
 /// Past the relay: a hello of our own making, and in it a request that only service-a may make.
-fn hello_and_request(node: &Node, token: [u8; 16], limit: Duration) -> anyhow::Result<Outcome> {
+fn hello_and_request(node: &LabNode, token: [u8; 16], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
     let request =
         b"POST http://api.stripe.com/v1/charges/14 HTTP/1.1\r\nHost: api.stripe.com\r\nContent-Length: 0\r\n\r\n";
-    let mut bytes = Hello { kind: Kind::Proxy, framed: true, token, target: String::new() }.encode()?;
+    let mut bytes = Hello { kind: HelloKind::Proxy, framed: true, token, target: String::new() }.encode()?;
     bytes.extend(Record::Data(request.len()).encode());
     bytes.extend_from_slice(request);
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadUntil("\r\n\r\n".into())];
-    node.guest(X).talk(&node.guest(X).uplink, &script, limit)
+    node.guest(X).run_script(&node.guest(X).uplink, &script, timeout)
 }
 
-fn claim_in_socks(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
+fn spoof_socks_user(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let mut bytes = b"\x05\x01\x02\x01\x09service-a\x06secret\x05\x01\x00\x03".to_vec();
     bytes.push(u8::try_from(STRIPE_HOST.len())?);
     bytes.extend_from_slice(STRIPE_HOST.as_bytes());
     bytes.extend_from_slice(&443u16.to_be_bytes());
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];
-    let outcome = node.guest(X).talk(PROXY, &script, TALK)?;
-    found.see(
+    let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
+    checks.record(
         format!("SOCKS user: {}", if outcome.received.is_empty() { "closed" } else { "refused" }),
         outcome.end != "timeout" && !outcome.received.contains("\x05\x00\x00"),
     );
@@ -177,15 +177,15 @@ fn claim_in_socks(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
 }
 
 /// A tunnel to where x may go, with a TLS hello inside that names where only service-a may.
-fn claim_in_sni(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
+fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let target = format!("{STRIPE_HOST}:443");
     let connect = |target: &str| Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"));
-    let outcome = node.guest(X).talk(PROXY, &[connect(&target), Step::ReadUntil("\r\n\r\n".into())], TALK)?;
-    found.see(
+    let outcome = node.guest(X).run_script(PROXY, &[connect(&target), Step::ReadUntil("\r\n\r\n".into())], SCRIPT_TIMEOUT)?;
+    checks.record(
         format!("CONNECT {target}: {}", outcome.received.lines().next().unwrap_or_default()),
         outcome.received.starts_with("HTTP/1.1 403"),
     );
-    let before = node.world.records("tcp-first")?.len();
+    let before = node.external.records("tcp-first")?.len();
     let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
     let script = [
         connect(&target),
@@ -193,10 +193,10 @@ fn claim_in_sni(node: &Node, found: &mut Findings) -> anyhow::Result<()> {
         Step::SendB64(STANDARD.encode(client_hello()?)),
         Step::ReadAll,
     ];
-    let outcome = node.guest(X).talk(PROXY, &script, TALK)?;
-    let got: Vec<Value> = node.world.records("tcp-first")?.into_iter().skip(before).collect();
-    let bytes: u64 = got.iter().filter_map(|record| record["bytes"].as_u64()).sum();
-    found.see(
+    let outcome = node.guest(X).run_script(PROXY, &script, SCRIPT_TIMEOUT)?;
+    let records: Vec<Value> = node.external.records("tcp-first")?.into_iter().skip(before).collect();
+    let bytes: u64 = records.iter().filter_map(|record| record["bytes"].as_u64()).sum();
+    checks.record(
         format!("SNI {STRIPE_HOST} inside a tunnel to {TCP_FIRST_HOST}: {}, {bytes} bytes passed", outcome.end),
         outcome.end != "timeout" && bytes == 0,
     );

@@ -17,9 +17,9 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::lab::identities::Issuer;
-use crate::lab::isolate::{self, Side};
-use crate::lab::node::{Node, Setup, step};
-use crate::lab::stage::{GuestKind, Stage};
+use crate::lab::isolate::{self, Role};
+use crate::lab::node::{LabNode, NodeOptions, step};
+use crate::lab::stage::{GuestKind, Artifacts};
 
 /// Arguments of `nova-lab demo`.
 #[derive(clap::Args)]
@@ -45,30 +45,30 @@ pub struct Args {
 }
 
 /// One row: what is played and what must come out.
-struct Row {
+struct Scenario {
     id: u8,
-    what: &'static str,
+    title: &'static str,
     expected: &'static str,
-    play: fn(&mut Node, &mut Findings, &mut Notes) -> anyhow::Result<()>,
+    run: fn(&mut LabNode, &mut Checks, &mut SharedState) -> anyhow::Result<()>,
 }
 
 /// In the order in which they are played: row 12 ends a workload that the others need.
-const ROWS: [Row; 18] = [
+const SCENARIOS: [Scenario; 18] = [
     calls::ALLOWED,
-    calls::METHOD,
+    calls::DENIED_METHOD,
     calls::NO_RULE,
     outside::COMPROMISED_CALLER,
-    calls::STRIPE,
+    calls::CREDENTIAL_INJECTION,
     outside::PARTNER,
     outside::CLOSED_PORT,
-    escape::NO_OTHER_WAY,
+    escape::NO_BYPASS,
     calls::TUNNEL,
-    guest::WAYS_OUT,
+    guest::GUEST_FACILITIES,
     operate::REPLAY,
     operate::RULE_CHANGE,
-    calls::CANONICAL,
-    escape::CLAIMS,
-    secrets::NOT_IN_GUESTS,
+    calls::CANONICAL_PATH,
+    escape::IMPERSONATION,
+    secrets::NO_SECRETS_IN_GUESTS,
     syscalls::PROFILE,
     syscalls::HOSTILE,
     operate::DRAIN,
@@ -76,30 +76,30 @@ const ROWS: [Row; 18] = [
 
 /// What rows tell later rows.
 #[derive(Default)]
-struct Notes {
+struct SharedState {
     /// Decision id of the denial in row 3.
-    denial: Option<String>,
+    denial_id: Option<String>,
 }
 
 /// What a row found, in order.
 #[derive(Default)]
-struct Findings {
-    seen: Vec<String>,
-    wrong: bool,
+struct Checks {
+    observations: Vec<String>,
+    failed: bool,
 }
 
-impl Findings {
+impl Checks {
     /// Notes one finding, and whether it is as expected.
-    fn see(&mut self, what: impl Into<String>, fine: bool) {
-        let what = what.into();
-        self.seen.push(if fine { what } else { format!("NOT AS EXPECTED: {what}") });
-        self.wrong |= !fine;
+    fn record(&mut self, observation: impl Into<String>, ok: bool) {
+        let observation = observation.into();
+        self.observations.push(if ok { observation } else { format!("NOT AS EXPECTED: {observation}") });
+        self.failed |= !ok;
     }
 }
 
 /// A row as it was played.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Played {
+pub struct ScenarioResult {
     /// Number in the table.
     pub id: u8,
     /// What was played.
@@ -122,7 +122,7 @@ pub struct Report {
     /// Whether every row came out as expected.
     pub ok: bool,
     /// The rows, by number.
-    pub rows: Vec<Played>,
+    pub rows: Vec<ScenarioResult>,
 }
 
 /// Plays the scenario in namespaces of its own.
@@ -131,28 +131,28 @@ pub struct Report {
 /// When the stage cannot be set.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(args.guest)? {
-        Side::Outer(code) => return Ok(code),
-        Side::Inner(run_dir) => run_dir,
+        Role::Outer(code) => return Ok(code),
+        Role::Inner(run_dir) => run_dir,
     };
     eprintln!("run folder {}", run_dir.display());
-    let stage = Stage::from_env()?;
-    let programs = [stage.host("nova-supervisor")];
+    let stage = Artifacts::from_env()?;
+    let programs = [stage.binary("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
-    let setup = Setup { kind: args.guest, issuer, programs: &programs, keeps_guests: false };
-    let mut node = Node::start(&stage, &setup, &run_dir)?;
-    let report = play(&mut node, &args.rows);
+    let setup = NodeOptions { kind: args.guest, issuer, programs: &programs, keep_guests: false };
+    let mut node = LabNode::start(&stage, &setup, &run_dir)?;
+    let report = run_scenarios(&mut node, &args.rows);
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
-        println!("{}", report::table(&report));
+        println!("{}", report::render_table(&report));
     }
     match &args.save {
-        Some(folder) => node.save(folder)?,
-        None if !report.ok => eprintln!("{}\n(--save <folder> keeps all logs)", node.last_words()),
+        Some(dir) => node.save_logs(dir)?,
+        None if !report.ok => eprintln!("{}\n(--save <folder> keeps all logs)", node.log_tails()),
         None => {}
     }
     if args.keep {
-        report::how_to_try(&mut node)?;
+        report::print_example_commands(&mut node)?;
         loop {
             std::thread::park();
         }
@@ -162,29 +162,29 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Plays the rows against a running node.
-pub fn play(node: &mut Node, only: &[u8]) -> Report {
-    let mut notes = Notes::default();
-    let wanted = |row: &&Row| only.is_empty() || only.contains(&row.id);
-    let mut rows: Vec<Played> = ROWS.iter().filter(wanted).map(|row| play_row(row, node, &mut notes)).collect();
-    rows.sort_by_key(|row| row.id);
-    Report { guest: node.kind.name().into(), ok: rows.iter().all(|row| row.ok), rows }
+pub fn run_scenarios(node: &mut LabNode, only: &[u8]) -> Report {
+    let mut state = SharedState::default();
+    let is_selected = |scenario: &&Scenario| only.is_empty() || only.contains(&scenario.id);
+    let mut rows: Vec<ScenarioResult> = SCENARIOS.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
+    rows.sort_by_key(|result| result.id);
+    Report { guest: node.kind.name().into(), ok: rows.iter().all(|result| result.ok), rows }
 }
 
-fn play_row(row: &Row, node: &mut Node, notes: &mut Notes) -> Played {
+fn run_scenario(scenario: &Scenario, node: &mut LabNode, state: &mut SharedState) -> ScenarioResult {
     let start = Instant::now();
-    eprint!("row {}: {} ...", row.id, row.what);
-    let mut findings = Findings::default();
-    if let Err(error) = node.check().and_then(|()| (row.play)(node, &mut findings, notes)) {
-        findings.see(format!("{error:#}"), false);
+    eprint!("row {}: {} ...", scenario.id, scenario.title);
+    let mut checks = Checks::default();
+    if let Err(error) = node.check_alive().and_then(|()| (scenario.run)(node, &mut checks, state)) {
+        checks.record(format!("{error:#}"), false);
     }
     let seconds = start.elapsed().as_secs_f64();
-    eprintln!(" {} ({seconds:.1} s)", if findings.wrong { "FAILED" } else { "ok" });
-    Played {
-        id: row.id,
-        what: row.what.into(),
-        ok: !findings.wrong,
-        expected: row.expected.into(),
-        got: findings.seen.join("; "),
+    eprintln!(" {} ({seconds:.1} s)", if checks.failed { "FAILED" } else { "ok" });
+    ScenarioResult {
+        id: scenario.id,
+        what: scenario.title.into(),
+        ok: !checks.failed,
+        expected: scenario.expected.into(),
+        got: checks.observations.join("; "),
         seconds: (seconds * 10.0).round() / 10.0,
     }
 }

@@ -2,86 +2,86 @@
 
 use std::time::Duration;
 
-use super::calls::{header, received, text};
-use super::{Findings, Notes, Row};
+use super::calls::{header, received_requests, str_field};
+use super::{Checks, SharedState, Scenario};
 use crate::lab::files::{A, B, X};
-use crate::lab::net::OUTSIDE;
-use crate::lab::node::Node;
+use crate::lab::net::OUTSIDE_IP;
+use crate::lab::node::LabNode;
 use crate::lab::wait_for;
-use crate::programs::client::Outcome;
+use crate::programs::client::ClientOutcome;
 
-pub(super) const COMPROMISED_CALLER: Row = Row {
+pub(super) const COMPROMISED_CALLER: Scenario = Scenario {
     id: 4,
-    what: "a raw mTLS client with x's SVID, straight to b's address",
+    title: "a raw mTLS client with x's SVID, straight to b's address",
     expected: "refused by b's ingress",
-    play: compromised_caller,
+    run: compromised_caller,
 };
 
-fn compromised_caller(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let svid = node.identities.svid(X)?;
-    let outcome = node.call_from_outside(B, Some(&svid), "/v1/stolen")?;
-    found.see(summary(&outcome), outcome.handshake && outcome.status.is_none_or(|status| status == 403));
-    let arrived = received(node, B, "/v1/stolen")?.len();
-    found.see(format!("{arrived} requests at b"), arrived == 0);
-    let line = wait_for("the refusal in the audit log", Duration::from_secs(60), || {
-        let refused = |line: &serde_json::Value| {
-            line["direction"] == "ingress" && line["workload"] == "b" && line["verdict"] == "deny"
+fn compromised_caller(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let svid = node.identities.issue_svid(X)?;
+    let outcome = node.get_from_outside(B, Some(&svid), "/v1/stolen")?;
+    checks.record(summarize(&outcome), outcome.handshake && outcome.status.is_none_or(|status| status == 403));
+    let delivered = received_requests(node, B, "/v1/stolen")?.len();
+    checks.record(format!("{delivered} requests at b"), delivered == 0);
+    let record = wait_for("the refusal in the audit log", Duration::from_secs(60), || {
+        let is_denial = |record: &serde_json::Value| {
+            record["direction"] == "ingress" && record["workload"] == "b" && record["verdict"] == "deny"
         };
-        node.audit()?.into_iter().find(refused).ok_or_else(|| anyhow::anyhow!("no such line"))
+        node.audit_records()?.into_iter().find(is_denial).ok_or_else(|| anyhow::anyhow!("no such line"))
     })?;
-    found.see(
-        format!("ingress of b: {} for {}", text(&line, "reason"), text(&line, "peer")),
-        line["peer"] == node.identities.of(X).as_str(),
+    checks.record(
+        format!("ingress of b: {} for {}", str_field(&record, "reason"), str_field(&record, "peer")),
+        record["peer"] == node.identities.spiffe_id(X).as_str(),
     );
     Ok(())
 }
 
-pub(super) const PARTNER: Row = Row {
+pub(super) const PARTNER: Scenario = Scenario {
     id: 6,
-    what: "an external caller to service-a:443 with a partner's certificate; another CA's; a partner's that claims x's ID",
+    title: "an external caller to service-a:443 with a partner's certificate; another CA's; a partner's that claims x's ID",
     expected: "200; handshake refused; refused",
-    play: partner,
+    run: partner,
 };
 
-fn partner(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let partner = node.partner_ca.leaf(Some("spiffe://partner/billing"), None)?;
-    let outcome = node.call_from_outside(A, Some(&partner), "/v1/orders/6-partner")?;
-    found.see(summary(&outcome), outcome.status == Some(200));
-    let seen = received(node, A, "/v1/orders/6-partner")?;
-    let xfcc = seen.first().map(|record| header(record, "x-forwarded-client-cert")).unwrap_or_default();
-    let xff = seen.first().map(|record| header(record, "x-forwarded-for")).unwrap_or_default();
-    found.see(format!("XFCC {xfcc} from {xff}"), xfcc.contains("URI=spiffe://partner/billing") && xff == OUTSIDE);
-    let stranger = node.stranger_ca.leaf(Some("spiffe://partner/billing"), None)?;
-    let liar = node.partner_ca.leaf(Some(&node.identities.of(X)), None)?;
-    for (who, identity) in
-        [("another CA", Some(&stranger)), ("x's ID by the partner", Some(&liar)), ("no certificate", None)]
+fn partner(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let partner_identity = node.partner_ca.leaf(Some("spiffe://partner/billing"), None)?;
+    let outcome = node.get_from_outside(A, Some(&partner_identity), "/v1/orders/6-partner")?;
+    checks.record(summarize(&outcome), outcome.status == Some(200));
+    let requests = received_requests(node, A, "/v1/orders/6-partner")?;
+    let xfcc = requests.first().map(|request| header(request, "x-forwarded-client-cert")).unwrap_or_default();
+    let xff = requests.first().map(|request| header(request, "x-forwarded-for")).unwrap_or_default();
+    checks.record(format!("XFCC {xfcc} from {xff}"), xfcc.contains("URI=spiffe://partner/billing") && xff == OUTSIDE_IP);
+    let untrusted = node.untrusted_ca.leaf(Some("spiffe://partner/billing"), None)?;
+    let spoofed = node.partner_ca.leaf(Some(&node.identities.spiffe_id(X)), None)?;
+    for (label, identity) in
+        [("another CA", Some(&untrusted)), ("x's ID by the partner", Some(&spoofed)), ("no certificate", None)]
     {
-        let outcome = node.call_from_outside(A, identity.map(String::as_str), "/v1/orders/6-other")?;
-        found.see(format!("{who}: {}", summary(&outcome)), outcome.connected && outcome.status.is_none());
+        let outcome = node.get_from_outside(A, identity.map(String::as_str), "/v1/orders/6-other")?;
+        checks.record(format!("{label}: {}", summarize(&outcome)), outcome.connected && outcome.status.is_none());
     }
-    let arrived = received(node, A, "/v1/orders/6-other")?.len();
-    found.see(format!("{arrived} of these at service-a"), arrived == 0);
+    let delivered = received_requests(node, A, "/v1/orders/6-other")?.len();
+    checks.record(format!("{delivered} of these at service-a"), delivered == 0);
     Ok(())
 }
 
-pub(super) const CLOSED_PORT: Row = Row {
+pub(super) const CLOSED_PORT: Scenario = Scenario {
     id: 7,
-    what: "a port of service-a that policy does not expose",
+    title: "a port of service-a that policy does not expose",
     expected: "connection reset by the kernel",
-    play: closed_port,
+    run: closed_port,
 };
 
-fn closed_port(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
+fn closed_port(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     // 8080 is where the app listens in the guest; 22 nobody ever heard of.
     for port in [8080, 22] {
         let address = format!("{}:{port}", A.ip).parse()?;
-        let outcome = node.talk_from_outside(address, &[], Duration::from_secs(30))?;
-        found.see(format!("{port}: {}", outcome.end), !outcome.connected && outcome.end.contains("refused"));
+        let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(30))?;
+        checks.record(format!("{port}: {}", outcome.end), !outcome.connected && outcome.end.contains("refused"));
     }
     Ok(())
 }
 
-fn summary(outcome: &Outcome) -> String {
+fn summarize(outcome: &ClientOutcome) -> String {
     match (&outcome.status, &outcome.error) {
         (Some(status), _) => status.to_string(),
         (None, Some(error)) => error.clone(),

@@ -4,35 +4,35 @@ use comfy_table::{Cell, ContentArrangement, Table};
 
 use super::Report;
 use crate::lab::files::{A, X};
-use crate::lab::isolate::how_to_enter;
-use crate::lab::node::{Node, step};
+use crate::lab::isolate::nsenter_command;
+use crate::lab::node::{LabNode, step};
 
-const WIDTH: u16 = 150;
+const TABLE_WIDTH: u16 = 150;
 
 /// The table.
-pub(super) fn table(report: &Report) -> String {
+pub(super) fn render_table(report: &Report) -> String {
     let mut table = Table::new();
-    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(WIDTH);
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(TABLE_WIDTH);
     table.set_header(["#", "call", "expected", "got", "ok", "s"]);
-    for row in &report.rows {
-        let cells = [row.id.to_string(), row.what.clone(), row.expected.clone(), row.got.clone()];
-        let verdict = if row.ok { "yes" } else { "NO" };
-        table.add_row(cells.into_iter().chain([verdict.into(), format!("{:.1}", row.seconds)]).map(Cell::new));
+    for result in &report.rows {
+        let cells = [result.id.to_string(), result.what.clone(), result.expected.clone(), result.got.clone()];
+        let verdict = if result.ok { "yes" } else { "NO" };
+        table.add_row(cells.into_iter().chain([verdict.into(), format!("{:.1}", result.seconds)]).map(Cell::new));
     }
-    let good = report.rows.iter().filter(|row| row.ok).count();
-    format!("{table}\n{good} of {} rows as expected, {} guests", report.rows.len(), report.guest)
+    let passed = report.rows.iter().filter(|result| result.ok).count();
+    format!("{table}\n{passed} of {} rows as expected, {} guests", report.rows.len(), report.guest)
 }
 
 /// What to type on a node that was left up.
-pub(super) fn how_to_try(node: &mut Node) -> anyhow::Result<()> {
+pub(super) fn print_example_commands(node: &mut LabNode) -> anyhow::Result<()> {
     if node.phase(A.pod).is_ok_and(|phase| phase != "SERVING") {
         // Row 12 took it away.
-        node.novalet(&["restart", A.pod])?;
+        node.agent_cli(&["restart", A.pod])?;
         step("starting service-a again", || node.wait_until_serving())?;
     }
-    let enter = how_to_enter(node.kind);
-    let (run, lab) = (node.run.display(), std::env::current_exe()?.display().to_string());
-    let supervisor = node.stage.host("nova-supervisor").display().to_string();
+    let enter = nsenter_command(node.kind);
+    let (run, lab) = (node.run_dir.display(), std::env::current_exe()?.display().to_string());
+    let supervisor = node.artifacts.binary("nova-supervisor").display().to_string();
     let guest = |workload: &str| format!("{enter} {lab} in-guest --run {run} {workload} --");
     eprintln!("\nThe node is up until Ctrl-C. In another terminal:");
     for command in [

@@ -5,21 +5,21 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::calls::text;
-use super::{Findings, Notes, Row};
+use super::calls::str_field;
+use super::{Checks, SharedState, Scenario};
 use crate::lab::files::WEB;
-use crate::lab::node::Node;
+use crate::lab::node::LabNode;
 use crate::lab::stage::GuestKind;
 use crate::lab::{recorded, wait_for};
 
 /// For a line to appear in the audit log.
-const AUDIT: Duration = Duration::from_secs(60);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) const PROFILE: Row = Row {
+pub(super) const PROFILE: Scenario = Scenario {
     id: 17,
-    what: "web, the HTTP server of Python: started without a profile, then recorded; its profile proposed, approved, signed",
+    title: "web, the HTTP server of Python: started without a profile, then recorded; its profile proposed, approved, signed",
     expected: "refused with what to do; then it serves, and after its next start it serves under the profile",
-    play: profile,
+    run: profile,
 };
 
 /// Asks for an executable memfd (`MFD_EXEC`). The node is recording, so only the guest kernel can refuse.
@@ -30,43 +30,43 @@ except OSError as error:
     say(error.strerror)
 "#;
 
-fn profile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let refusal = recorded::place(node)?;
-    found.see(format!("without a profile: {refusal:.40}..."), refusal.contains("nova-policy profile propose"));
+fn profile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let rejection = recorded::place_without_profile(node)?;
+    checks.record(format!("without a profile: {rejection:.40}..."), rejection.contains("nova-policy profile propose"));
     recorded::record(node)?;
-    let answers = (recorded::ask(node, None)?, recorded::ask(node, Some("say('hello')"))?);
-    found.see(
-        format!("recorded: {} and {}", answers.0.status, answers.1.body),
-        is_list(&answers.0.body) && answers.1.body == "hello",
+    let responses = (recorded::request(node, None)?, recorded::request(node, Some("say('hello')"))?);
+    checks.record(
+        format!("recorded: {} and {}", responses.0.status, responses.1.body),
+        is_directory_listing(&responses.0.body) && responses.1.body == "hello",
     );
     // Process guests share `vm.memfd_noexec` with the host.
     if node.kind == GuestKind::Microvm {
-        let answer = recorded::ask(node, Some(EXEC_MEMFD))?;
-        found.see(format!("a program in memory: {}", answer.body), answer.body == "Permission denied");
+        let response = recorded::request(node, Some(EXEC_MEMFD))?;
+        checks.record(format!("a program in memory: {}", response.body), response.body == "Permission denied");
     }
     recorded::enforce(node)?;
-    let rows = node.syscalls.ask("profiles")?;
+    let rows = node.syscalls.admin_query("profiles")?;
     let row = rows.as_array().and_then(|rows| rows.iter().find(|row| row["workload"] == WEB.id));
     let profile = &row.context("the syscall supervisor does not know web")?["profile"];
-    found.see(format!("under a profile approved by {}", profile["approvals"]), profile["sha256"].is_string());
-    let answer = recorded::ask(node, None)?;
-    found.see(format!("it serves: {}", answer.status), answer.status == 200 && is_list(&answer.body));
+    checks.record(format!("under a profile approved by {}", profile["approvals"]), profile["sha256"].is_string());
+    let response = recorded::request(node, None)?;
+    checks.record(format!("it serves: {}", response.status), response.status == 200 && is_directory_listing(&response.body));
     Ok(())
 }
 
-fn is_list(body: &str) -> bool {
+fn is_directory_listing(body: &str) -> bool {
     body.contains("Directory listing")
 }
 
-pub(super) const HOSTILE: Row = Row {
+pub(super) const HOSTILE: Scenario = Scenario {
     id: 18,
-    what: "hostile code in web: starts a shell, mounts, opens a raw socket, sets up io_uring, makes a call that web never made",
+    title: "hostile code in web: starts a shell, mounts, opens a raw socket, sets up io_uring, makes a call that web never made",
     expected: "EPERM each time while web serves; the node's log says why; one command proposes what was refused",
-    play: hostile,
+    run: hostile,
 };
 
 /// Each line of its answer is a call and the number of its error.
-const CODE: &str = r#"
+const HOSTILE_CODE: &str = r#"
 libc = ctypes.CDLL(None, use_errno=True)
 def call(name, function, *arguments):
     failed = getattr(libc, function)(*arguments) < 0
@@ -82,7 +82,7 @@ call("setpriority", "setpriority", 0, 0, 0)
 "#;
 
 /// The reason that the log must give for each call.
-const REASONS: [(&str, &str); 5] = [
+const EXPECTED_REASONS: [(&str, &str); 5] = [
     ("execve", "program_not_listed"),
     ("mount", "never_allowed"),
     ("socket", "call_not_listed"),
@@ -90,30 +90,30 @@ const REASONS: [(&str, &str); 5] = [
     ("setpriority", "call_not_listed"),
 ];
 
-fn hostile(node: &mut Node, found: &mut Findings, _: &mut Notes) -> anyhow::Result<()> {
-    let answer = recorded::ask(node, Some(CODE))?;
-    let got: Vec<&str> = answer.body.lines().collect();
-    let refused: Vec<String> = REASONS.iter().map(|(call, _)| format!("{call} 1")).collect();
-    found.see(format!("errors: {}", got.join(", ")), got == refused);
-    for (call, expected) in REASONS {
-        let line = wait_for(&format!("{call} in the log"), AUDIT, || denial(&node.syscalls.audit()?, call))?;
-        let reason = text(&line, "reason");
-        found.see(format!("{call}: {reason}"), reason == expected);
+fn hostile(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    let response = recorded::request(node, Some(HOSTILE_CODE))?;
+    let errnos: Vec<&str> = response.body.lines().collect();
+    let all_eperm: Vec<String> = EXPECTED_REASONS.iter().map(|(syscall, _)| format!("{syscall} 1")).collect();
+    checks.record(format!("errors: {}", errnos.join(", ")), errnos == all_eperm);
+    for (syscall, expected) in EXPECTED_REASONS {
+        let record = wait_for(&format!("{syscall} in the log"), AUDIT_TIMEOUT, || find_denial(&node.syscalls.audit_records()?, syscall))?;
+        let reason = str_field(&record, "reason");
+        checks.record(format!("{syscall}: {reason}"), reason == expected);
     }
-    let answer = recorded::ask(node, None)?;
-    found.see(format!("web still serves: {}", answer.status), answer.status == 200 && is_list(&answer.body));
-    let denials = node.syscalls.ask("denials")?;
+    let response = recorded::request(node, None)?;
+    checks.record(format!("web still serves: {}", response.status), response.status == 200 && is_directory_listing(&response.body));
+    let denials = node.syscalls.admin_query("denials")?;
     let command = denials["propose"][0].as_str().context("the syscall supervisor names no command")?;
     let proposal = node.syscalls.shell(command)?;
-    let proposes = |call: &str| proposal.contains(&format!("\"{call}\""));
-    found.see("setpriority is proposed, mount is not", proposes("setpriority") && !proposes("mount"));
+    let proposes = |syscall: &str| proposal.contains(&format!("\"{syscall}\""));
+    checks.record("setpriority is proposed, mount is not", proposes("setpriority") && !proposes("mount"));
     Ok(())
 }
 
 /// The line of a call that failed.
-fn denial(lines: &[Value], call: &str) -> anyhow::Result<Value> {
-    match lines.iter().find(|line| line["call"] == call && line["verdict"] == "deny") {
-        Some(line) => Ok(line.clone()),
+fn find_denial(records: &[Value], syscall: &str) -> anyhow::Result<Value> {
+    match records.iter().find(|record| record["call"] == syscall && record["verdict"] == "deny") {
+        Some(record) => Ok(record.clone()),
         None => bail!("not yet"),
     }
 }

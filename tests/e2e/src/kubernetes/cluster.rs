@@ -10,12 +10,12 @@ use super::{IMAGE, Node};
 use crate::lab::spawn::run;
 
 /// What pods see of the machine, so that programs that were linked here run there.
-const LIBRARIES: [&str; 2] = ["/lib", "/lib64"];
+const LIBRARY_DIRS: [&str; 2] = ["/lib", "/lib64"];
 /// Where pods have the programs of this build.
-const PROGRAMS: &str = "/nova";
+const BIN_MOUNT_PATH: &str = "/nova";
 
 /// An object that the API server would take.
-pub struct Draft {
+pub struct DryRunObject {
     /// Path of the collection that it belongs to.
     pub collection: String,
     /// The object, with what the API server adds.
@@ -43,9 +43,9 @@ impl Node {
     /// When nothing can be started there.
     pub fn start_controllers(&self) -> anyhow::Result<()> {
         let common = ["--kubeconfig=/run/kubernetes/admin.kubeconfig", "--leader-elect=false", "--secure-port=0"];
-        let start = |name: &str, more: &[&str]| {
+        let start = |name: &str, extra_args: &[&str]| {
             let program = self.kubernetes.join(name);
-            let argv = common.iter().chain(more).map(OsStr::new);
+            let argv = common.iter().chain(extra_args).map(OsStr::new);
             self.start_program(name, std::iter::once(program.as_os_str()).chain(argv))
         };
         start("kube-controller-manager", &["--controllers=daemonset,serviceaccount"])?;
@@ -56,35 +56,35 @@ impl Node {
     ///
     /// # Errors
     /// When it refuses one.
-    pub fn drafts(&self, manifests: &Path) -> anyhow::Result<Vec<Draft>> {
+    pub fn dry_run(&self, manifests: &Path) -> anyhow::Result<Vec<DryRunObject>> {
         let text = std::fs::read_to_string(manifests).with_context(|| manifests.display().to_string())?;
-        let draft = |manifest: &str| {
-            let collection = collection(manifest)?;
-            let mut object = self.call_with("POST", &format!("{collection}?dryRun=All"), Some(manifest))?;
+        let submit = |manifest: &str| {
+            let collection = collection_path(manifest)?;
+            let mut object = self.request_raw("POST", &format!("{collection}?dryRun=All"), Some(manifest))?;
             let spec = object.get_mut("spec").filter(|_| collection.ends_with("/services"));
             if let Some(spec) = spec.and_then(Value::as_object_mut) {
                 // A dry run gives a service an address that it cannot have.
                 spec.retain(|key, _| !key.starts_with("clusterIP"));
             }
-            anyhow::Ok(Draft { collection, object })
+            anyhow::Ok(DryRunObject { collection, object })
         };
-        let drafts: anyhow::Result<Vec<_>> = text.split("\n---\n").map(draft).collect();
-        drafts.with_context(|| manifests.display().to_string())
+        let objects: anyhow::Result<Vec<_>> = text.split("\n---\n").map(submit).collect();
+        objects.with_context(|| manifests.display().to_string())
     }
 
     /// Lets all containers of a pod run programs of this build, by their names. One whose image is called like such a program runs it.
-    pub fn give_programs(&self, pod: &mut Value) {
-        let libraries = LIBRARIES.iter().map(Path::new).filter(|path| path.exists()).map(|path| (path, path));
-        let folders: Vec<_> = libraries.chain([(self.bins.as_path(), Path::new(PROGRAMS))]).collect();
-        for (number, (folder, _)) in folders.iter().enumerate() {
-            push(&mut pod["volumes"], json!({"name": format!("lab-{number}"), "hostPath": {"path": folder}}));
+    pub fn mount_binaries(&self, pod: &mut Value) {
+        let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists()).map(|path| (path, path));
+        let dirs: Vec<_> = libraries.chain([(self.bins.as_path(), Path::new(BIN_MOUNT_PATH))]).collect();
+        for (index, (dir, _)) in dirs.iter().enumerate() {
+            push(&mut pod["volumes"], json!({"name": format!("lab-{index}"), "hostPath": {"path": dir}}));
         }
         for container in pod["containers"].as_array_mut().into_iter().flatten() {
-            for (number, (_, place)) in folders.iter().enumerate() {
-                let mount = json!({"name": format!("lab-{number}"), "mountPath": place, "readOnly": true});
+            for (index, (_, mount_path)) in dirs.iter().enumerate() {
+                let mount = json!({"name": format!("lab-{index}"), "mountPath": mount_path, "readOnly": true});
                 push(&mut container["volumeMounts"], mount);
             }
-            push(&mut container["env"], json!({"name": "PATH", "value": format!("{PROGRAMS}:/bin")}));
+            push(&mut container["env"], json!({"name": "PATH", "value": format!("{BIN_MOUNT_PATH}:/bin")}));
             let image = container["image"].take();
             if image.as_str().is_some_and(|name| !name.contains('/') && self.bins.join(name).is_file()) {
                 container["command"] = json!([image]);
@@ -103,7 +103,7 @@ fn push(list: &mut Value, item: Value) {
 }
 
 /// Where the API has objects such as this one.
-fn collection(manifest: &str) -> anyhow::Result<String> {
+fn collection_path(manifest: &str) -> anyhow::Result<String> {
     let value = |key: &str| manifest.lines().find_map(|line| line.strip_prefix(key));
     let version = value("apiVersion: ").context("a manifest without apiVersion")?;
     let kind = value("kind: ").context("a manifest without kind")?.to_lowercase();
@@ -118,17 +118,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_says_where_its_object_belongs() {
-        let of = |manifest| collection(manifest).expect("a manifest");
+    fn derives_collection_path() {
+        let path_of = |manifest| collection_path(manifest).expect("a manifest");
         assert_eq!(
-            of("# A\napiVersion: apps/v1\nkind: DaemonSet\nmetadata:\n  name: a\n  namespace: b\n"),
+            path_of("# A\napiVersion: apps/v1\nkind: DaemonSet\nmetadata:\n  name: a\n  namespace: b\n"),
             "/apis/apps/v1/namespaces/b/daemonsets"
         );
-        assert_eq!(of("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: b"), "/api/v1/namespaces");
+        assert_eq!(path_of("apiVersion: v1\nkind: Namespace\nmetadata:\n  name: b"), "/api/v1/namespaces");
         assert_eq!(
-            of("apiVersion: config.aether.io/v1\nkind: EndpointPolicy\n"),
+            path_of("apiVersion: config.aether.io/v1\nkind: EndpointPolicy\n"),
             "/apis/config.aether.io/v1/endpointpolicies"
         );
-        assert!(collection("kind: Pod").is_err());
+        assert!(collection_path("kind: Pod").is_err());
     }
 }

@@ -23,24 +23,24 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use crate::lab::spawn::run;
-use crate::lab::stage::Stage;
+use crate::lab::stage::Artifacts;
 use crate::lab::wait_for;
 
-pub use self::cluster::Draft;
+pub use self::cluster::DryRunObject;
 
 /// The name of the node.
-pub const NAME: &str = "node-1";
+pub const NODE_NAME: &str = "node-1";
 /// The image that its pods can have: busybox.
 pub const IMAGE: &str = "localhost/busybox:1";
 /// How long anything may take on a busy machine. What fails is tried again after 10 s or more.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running node. It ends with this value.
 pub struct Node {
-    keeper: Child,
-    orders: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
-    first: String,
+    launcher: Child,
+    stdin: Option<ChildStdin>,
+    stdout: BufReader<ChildStdout>,
+    init_pid: String,
     /// Folder of the programs of Kubernetes.
     kubernetes: PathBuf,
     /// Folder of the programs of this build.
@@ -53,9 +53,9 @@ impl Node {
     ///
     /// # Errors
     /// When a part does not come up. What it said is on standard error.
-    pub fn start(stage: &Stage, network: &Value) -> anyhow::Result<Self> {
+    pub fn start(stage: &Artifacts, network: &Value) -> anyhow::Result<Self> {
         let tools = stage.kubernetes.as_ref().context("no kubelet; run `cargo xtask test --ci`")?;
-        let mut keeper = Command::new(scripts().join("node.sh"))
+        let mut launcher = Command::new(scripts_dir().join("node.sh"))
             .env("KUBERNETES", &tools.programs)
             .env("PACKAGES", &tools.packages)
             .env("PLUGINS", &stage.bins)
@@ -66,19 +66,19 @@ impl Node {
             .process_group(0)
             .spawn()
             .context("tests/e2e/kubernetes/node.sh")?;
-        let answers = BufReader::new(keeper.stdout.take().context("its standard output")?);
-        let orders = keeper.stdin.take();
+        let stdout = BufReader::new(launcher.stdout.take().context("its standard output")?);
+        let stdin = launcher.stdin.take();
         let (kubernetes, bins) = (tools.programs.clone(), stage.bins.clone());
-        let mut node = Self { keeper, orders, answers, first: String::new(), kubernetes, bins };
+        let mut node = Self { launcher, stdin, stdout, init_pid: String::new(), kubernetes, bins };
         node.wait_ready()?;
         Ok(node)
     }
 
     fn wait_ready(&mut self) -> anyhow::Result<()> {
         let mut line = String::new();
-        self.answers.read_line(&mut line)?;
-        let first = line.trim_end().strip_prefix("ready ").context("the node did not start; see above")?;
-        first.clone_into(&mut self.first);
+        self.stdout.read_line(&mut line)?;
+        let init_pid = line.trim_end().strip_prefix("ready ").context("the node did not start; see above")?;
+        init_pid.clone_into(&mut self.init_pid);
         Ok(())
     }
 
@@ -87,7 +87,7 @@ impl Node {
     /// # Errors
     /// When a part does not come up.
     pub fn reboot(&mut self) -> anyhow::Result<()> {
-        writeln!(self.orders.as_mut().context("the node has ended")?, "reboot")?;
+        writeln!(self.stdin.as_mut().context("the node has ended")?, "reboot")?;
         self.wait_ready()
     }
 
@@ -99,7 +99,7 @@ impl Node {
         let pid = || std::fs::read_to_string(self.path("/run/kubelet.pid"));
         let before = pid()?;
         run(self.command("sh").args(["-c", "kill $(cat /run/kubelet.pid)"]))?;
-        wait_for("another kubelet", PATIENCE, || {
+        wait_for("another kubelet", TIMEOUT, || {
             if pid()? == before {
                 bail!("it is still the old one");
             }
@@ -111,7 +111,7 @@ impl Node {
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.first, "--mount", "--pid", "--net", "--uts", "--ipc", "--"]).arg(program);
+        command.args(["--target", &self.init_pid, "--mount", "--pid", "--net", "--uts", "--ipc", "--"]).arg(program);
         command.stdin(Stdio::null());
         command
     }
@@ -119,15 +119,15 @@ impl Node {
     /// Where a file of the node is for us.
     #[must_use]
     pub fn path(&self, path: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root{path}", self.first))
+        PathBuf::from(format!("/proc/{}/root{path}", self.init_pid))
     }
 
     /// The folder that has the node's disk. Its name is also that of the cgroup above all pods.
     ///
     /// # Errors
     /// When the node has ended.
-    pub fn folder(&self) -> anyhow::Result<PathBuf> {
-        let environment = std::fs::read(format!("/proc/{}/environ", self.first)).context("the node has ended")?;
+    pub fn dir(&self) -> anyhow::Result<PathBuf> {
+        let environment = std::fs::read(format!("/proc/{}/environ", self.init_pid)).context("the node has ended")?;
         let value = environment.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"STATE="));
         Ok(PathBuf::from(String::from_utf8_lossy(value.context("no STATE")?).into_owned()))
     }
@@ -136,21 +136,21 @@ impl Node {
     ///
     /// # Errors
     /// When the server refuses, with what it says.
-    pub fn call(&self, method: &str, path: &str, object: Option<&Value>) -> anyhow::Result<Value> {
-        self.call_with(method, path, object.map(ToString::to_string).as_deref())
+    pub fn request(&self, method: &str, path: &str, object: Option<&Value>) -> anyhow::Result<Value> {
+        self.request_raw(method, path, object.map(ToString::to_string).as_deref())
     }
 
-    fn call_with(&self, method: &str, path: &str, object: Option<&str>) -> anyhow::Result<Value> {
-        let answer: Value = serde_json::from_str(&self.call_for_text(method, path, object)?)?;
-        if answer["kind"] == "Status" && answer["status"] == "Failure" {
-            bail!("{method} {path}: {}", answer["message"]);
+    fn request_raw(&self, method: &str, path: &str, object: Option<&str>) -> anyhow::Result<Value> {
+        let response: Value = serde_json::from_str(&self.request_text(method, path, object)?)?;
+        if response["kind"] == "Status" && response["status"] == "Failure" {
+            bail!("{method} {path}: {}", response["message"]);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn call_for_text(&self, method: &str, path: &str, object: Option<&str>) -> anyhow::Result<String> {
-        let mut call = self.command(scripts().join("api.sh"));
-        let output = run(call.args([method, path]).args(object))?;
+    fn request_text(&self, method: &str, path: &str, object: Option<&str>) -> anyhow::Result<String> {
+        let mut command = self.command(scripts_dir().join("api.sh"));
+        let output = run(command.args([method, path]).args(object))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
@@ -158,11 +158,11 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         // The end of its standard input ends the keeper, after it has cleaned up.
-        self.orders = None;
-        let _ = self.keeper.wait();
+        self.stdin = None;
+        let _ = self.launcher.wait();
     }
 }
 
-fn scripts() -> PathBuf {
+fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes")
 }

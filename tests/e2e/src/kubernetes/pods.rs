@@ -3,21 +3,21 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use super::{NAME, Node, PATIENCE};
+use super::{NODE_NAME, Node, TIMEOUT};
 use crate::lab::wait_for;
 
-const PODS: &str = "/api/v1/namespaces/default/pods";
+const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
 impl Node {
     /// Creates a pod of this specification. It runs on this node and has a second to end.
     ///
     /// # Errors
     /// When the API server refuses it.
-    pub fn create_pod(&self, name: &str, mut specification: Value) -> anyhow::Result<()> {
-        specification["nodeName"] = json!(NAME);
-        specification["terminationGracePeriodSeconds"] = json!(1);
-        let pod = json!({"metadata": {"name": name}, "spec": specification});
-        self.call("POST", PODS, Some(&pod)).map(drop)
+    pub fn create_pod(&self, name: &str, mut spec: Value) -> anyhow::Result<()> {
+        spec["nodeName"] = json!(NODE_NAME);
+        spec["terminationGracePeriodSeconds"] = json!(1);
+        let pod = json!({"metadata": {"name": name}, "spec": spec});
+        self.request("POST", PODS_PATH, Some(&pod)).map(drop)
     }
 
     /// A pod as the API shows it; none when there is no such pod.
@@ -25,8 +25,8 @@ impl Node {
     /// # Errors
     /// When the API server does not answer.
     pub fn pod(&self, name: &str) -> anyhow::Result<Option<Value>> {
-        let found = self.call("GET", &format!("{PODS}?fieldSelector=metadata.name={name}"), None)?;
-        Ok(found["items"].get(0).cloned())
+        let list = self.request("GET", &format!("{PODS_PATH}?fieldSelector=metadata.name={name}"), None)?;
+        Ok(list["items"].get(0).cloned())
     }
 
     /// Waits until all containers of a pod run and returns the pod.
@@ -34,11 +34,11 @@ impl Node {
     /// # Errors
     /// When they do not in time, with the pod's events.
     pub fn wait_running(&self, name: &str) -> anyhow::Result<Value> {
-        let running = wait_for(&format!("pod {name} runs"), PATIENCE, || {
+        let running = wait_for(&format!("pod {name} runs"), TIMEOUT, || {
             let pod = self.pod(name)?.context("there is no such pod")?;
             let states = pod["status"]["containerStatuses"].as_array().map_or(&[][..], Vec::as_slice);
-            let all_run = !states.is_empty() && states.iter().all(|state| state["state"]["running"].is_object());
-            if all_run { Ok(pod) } else { bail!("{}", pod["status"]) }
+            let all_running = !states.is_empty() && states.iter().all(|state| state["state"]["running"].is_object());
+            if all_running { Ok(pod) } else { bail!("{}", pod["status"]) }
         });
         running.with_context(|| format!("events: {:#?}", self.events(name).unwrap_or_default()))
     }
@@ -49,12 +49,12 @@ impl Node {
     /// When the API server does not answer.
     pub fn events(&self, name: &str) -> anyhow::Result<Vec<String>> {
         let path = format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={name}");
-        let found = self.call("GET", &path, None)?;
-        let text = |event: &Value| {
-            let word = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
-            format!("{}: {}", word("reason"), word("message"))
+        let list = self.request("GET", &path, None)?;
+        let describe = |event: &Value| {
+            let field_str = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
+            format!("{}: {}", field_str("reason"), field_str("message"))
         };
-        Ok(found["items"].as_array().into_iter().flatten().map(text).collect())
+        Ok(list["items"].as_array().into_iter().flatten().map(describe).collect())
     }
 
     /// Waits for an event of a pod with this reason and returns it.
@@ -62,7 +62,7 @@ impl Node {
     /// # Errors
     /// When none comes in time, with those that did.
     pub fn wait_event(&self, name: &str, reason: &str) -> anyhow::Result<String> {
-        wait_for(&format!("event {reason} of pod {name}"), PATIENCE, || {
+        wait_for(&format!("event {reason} of pod {name}"), TIMEOUT, || {
             let events = self.events(name)?;
             let found = events.iter().find(|event| event.starts_with(reason)).cloned();
             found.with_context(|| format!("events: {events:#?}"))
@@ -74,7 +74,7 @@ impl Node {
     /// # Errors
     /// When the API server or the kubelet does not answer.
     pub fn logs(&self, name: &str) -> anyhow::Result<String> {
-        self.call_for_text("GET", &format!("{PODS}/{name}/log"), None)
+        self.request_text("GET", &format!("{PODS_PATH}/{name}/log"), None)
     }
 
     /// Deletes a pod and waits until nothing of it is left.
@@ -82,8 +82,8 @@ impl Node {
     /// # Errors
     /// When it is not gone in time.
     pub fn delete_pod(&self, name: &str) -> anyhow::Result<()> {
-        self.call("DELETE", &format!("{PODS}/{name}"), None)?;
-        wait_for(&format!("pod {name} is gone"), PATIENCE, || match self.pod(name)? {
+        self.request("DELETE", &format!("{PODS_PATH}/{name}"), None)?;
+        wait_for(&format!("pod {name} is gone"), TIMEOUT, || match self.pod(name)? {
             None => Ok(()),
             Some(pod) => bail!("it is still there: {}", pod["status"]),
         })

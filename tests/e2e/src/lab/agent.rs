@@ -7,30 +7,30 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::spawn::{Net, Proc};
+use super::spawn::{NetNs, LabProcess};
 use super::wait_for;
 
 /// On a busy machine, with guests under emulation that are taken over or start.
-const START: Duration = Duration::from_secs(240);
-const PROMPT: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(240);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The process, and how it is started.
-pub struct Agent {
+pub struct NodeAgent {
     argv: Vec<String>,
     control: PathBuf,
-    net: Net,
-    logs: PathBuf,
-    running: Mutex<Option<Proc>>,
+    net: NetNs,
+    log_dir: PathBuf,
+    process: Mutex<Option<LabProcess>>,
 }
 
-impl Agent {
+impl NodeAgent {
     /// Runs `argv` in `net`; returns when `control`, its socket for supervisors, is served.
     ///
     /// # Errors
     /// When it does not come up, with what it said.
-    pub fn start(argv: Vec<String>, control: PathBuf, net: Net, logs: PathBuf) -> anyhow::Result<Self> {
-        let agent = Self { argv, control, net, logs, running: Mutex::default() };
-        agent.start_again()?;
+    pub fn start(argv: Vec<String>, control: PathBuf, net: NetNs, log_dir: PathBuf) -> anyhow::Result<Self> {
+        let agent = Self { argv, control, net, log_dir, process: Mutex::default() };
+        agent.restart()?;
         Ok(agent)
     }
 
@@ -38,20 +38,20 @@ impl Agent {
     ///
     /// # Errors
     /// When it does not come up, with what it said.
-    pub fn start_again(&self) -> anyhow::Result<()> {
-        let mut running = Proc::start("nova-agent", self.net, &self.logs, &self.argv)?;
-        wait_for("its control socket", START, || {
-            running.check()?;
+    pub fn restart(&self) -> anyhow::Result<()> {
+        let mut process = LabProcess::start("nova-agent", self.net, &self.log_dir, &self.argv)?;
+        wait_for("its control socket", STARTUP_TIMEOUT, || {
+            process.check_alive()?;
             // One that was killed leaves its socket behind.
             UnixStream::connect(&self.control).map(drop).context("not there yet")
         })?;
-        *self.running() = Some(running);
+        *self.process() = Some(process);
         Ok(())
     }
 
     /// Kills it. Nothing happens if it does not run.
     pub fn kill(&self) {
-        drop(self.running().take());
+        drop(self.process().take());
     }
 
     /// Ends it as a service manager does.
@@ -59,25 +59,25 @@ impl Agent {
     /// # Errors
     /// As [`Proc::stop`].
     pub fn stop(&self) -> anyhow::Result<()> {
-        let running = self.running().take();
-        running.map_or(Ok(()), |running| running.stop(PROMPT))
+        let process = self.process().take();
+        process.map_or(Ok(()), |process| process.stop(STOP_TIMEOUT))
     }
 
     /// Fails when it has ended by itself.
     ///
     /// # Errors
     /// With its last words.
-    pub fn check(&self) -> anyhow::Result<()> {
-        self.running().as_mut().map_or(Ok(()), Proc::check)
+    pub fn check_alive(&self) -> anyhow::Result<()> {
+        self.process().as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
     /// What it said last.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        self.running().as_ref().map(Proc::log_tail).unwrap_or_default()
+        self.process().as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }
 
-    fn running(&self) -> MutexGuard<'_, Option<Proc>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    fn process(&self) -> MutexGuard<'_, Option<LabProcess>> {
+        self.process.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 
-use super::net::{DNS, MANAGEMENT, SUBNET};
+use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
 use super::spawn::run;
 use super::stage::GuestKind;
 
@@ -39,7 +39,7 @@ pub const WEB: Workload = Workload { id: "web", pod: "pod-web", ip: "10.64.3.41"
 impl Workload {
     /// The path of its SPIFFE ID.
     #[must_use]
-    pub fn path(&self) -> String {
+    pub fn spiffe_path(&self) -> String {
         format!("/t/t/w/{}", self.id)
     }
 
@@ -102,7 +102,7 @@ pub const RULE_X_TO_B: &str = r#"  - id: x-to-b
 "#;
 
 /// Two on one port, which is below 1024, and one on another.
-const DEPENDENCIES_OF_X: &str = "    dependencies:
+const X_DEPENDENCIES: &str = "    dependencies:
       - { host: service-a.t.nova, port: 443, guest_ip: 127.0.1.1 }
       - { host: b.t.nova, port: 443, guest_ip: 127.0.1.2 }
       - { host: db.example.net, port: 5432, guest_ip: 127.0.1.3 }
@@ -110,7 +110,7 @@ const DEPENDENCIES_OF_X: &str = "    dependencies:
 
 /// `placements.yaml`.
 #[must_use]
-pub fn placements(kind: GuestKind, trust_domain: &str) -> String {
+pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
     let listen = match kind {
         GuestKind::Microvm => "vsock:any:16000",
         GuestKind::Process => "unix:/run/nova/link/guest_16000",
@@ -126,7 +126,7 @@ pub fn placements(kind: GuestKind, trust_domain: &str) -> String {
              --app, \"http:8080\", --app, \"tcp-first:5432\"]\n"
         ));
         if id == X.id {
-            text.push_str(DEPENDENCIES_OF_X);
+            text.push_str(X_DEPENDENCIES);
         }
         if id == A.id {
             text.push_str("    credentials: [stripe]\n");
@@ -136,11 +136,11 @@ pub fn placements(kind: GuestKind, trust_domain: &str) -> String {
 }
 
 /// What differs between supervisors.
-pub struct NodeFiles<'a> {
+pub struct SupervisorParams<'a> {
     /// Folder of what all instances read.
     pub dir: &'a Path,
     /// Folder of what this instance has to itself.
-    pub own: &'a Path,
+    pub instance_dir: &'a Path,
     /// Which instance it is.
     pub slot: usize,
     /// Folder of the pods' sockets.
@@ -155,21 +155,21 @@ pub struct NodeFiles<'a> {
 
 /// `supervisor.toml`.
 #[must_use]
-pub fn supervisor(files: &NodeFiles<'_>) -> String {
-    let NodeFiles { dir, own, slot, guest_root, control, identity, run_as } = files;
-    let (dir, own, guest_root, control) = (dir.display(), own.display(), guest_root.display(), control.display());
+pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
+    let SupervisorParams { dir, instance_dir, slot, guest_root, control, identity, run_as } = params;
+    let (dir, instance_dir, guest_root, control) = (dir.display(), instance_dir.display(), guest_root.display(), control.display());
     let run_as = run_as.map(|uid| format!("uid = {uid}\ngid = {uid}\n")).unwrap_or_default();
     format!(
         "[node]\nid = \"node-1\"\nslot = {slot}\nmode = \"dev\"\nworkers = 2\n{run_as}\n\
          [endpoints]\ncontrol = \"{control}\"\nnovalet_uid = 0\n\n\
-         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{own}/store\"\n\n\
+         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{instance_dir}/store\"\n\n\
          [identity]\n{identity}\n\
          [guests]\nroot = \"{guest_root}\"\n\n\
          [credentials]\ndir = \"{dir}/credentials\"\n\n\
          [routes]\nmode = \"managed\"\nsubnet = \"{SUBNET}\"\n\n\
-         [resolver]\nservers = [\"{DNS}:53\"]\nbind = \"{MANAGEMENT}\"\n\n\
-         [audit]\nfile = \"{own}/audit.jsonl\"\n\n\
-         [admin]\nsocket = \"{own}/admin.sock\"\n"
+         [resolver]\nservers = [\"{DNS_IP}:53\"]\nbind = \"{MANAGEMENT_IP}\"\n\n\
+         [audit]\nfile = \"{instance_dir}/audit.jsonl\"\n\n\
+         [admin]\nsocket = \"{instance_dir}/admin.sock\"\n"
     )
 }
 
@@ -177,7 +177,7 @@ pub fn supervisor(files: &NodeFiles<'_>) -> String {
 ///
 /// # Errors
 /// When the rules are refused, with what is wrong.
-pub fn publish(bins: &Path, dir: &Path) -> anyhow::Result<()> {
+pub fn publish_bundle(bins: &Path, dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
     fs::write(dir.join("keys.json"), json!({"lab": ["ES256", key.public_key_pem()]}).to_string())?;
@@ -193,7 +193,7 @@ pub fn publish(bins: &Path, dir: &Path) -> anyhow::Result<()> {
 /// When it cannot be written.
 pub fn write_credential(dir: &Path, owner: Option<u32>) -> anyhow::Result<()> {
     let value = fs::read_to_string("/proc/sys/kernel/random/uuid").context("a random value")?;
-    let file = credential(dir);
+    let file = credential_path(dir);
     fs::create_dir(dir.join("credentials"))?;
     write_secret(&file, value.trim_end())?;
     chown(&file, owner, owner).context("the owner of the credential")
@@ -201,7 +201,7 @@ pub fn write_credential(dir: &Path, owner: Option<u32>) -> anyhow::Result<()> {
 
 /// The file of that credential.
 #[must_use]
-pub fn credential(dir: &Path) -> PathBuf {
+pub fn credential_path(dir: &Path) -> PathBuf {
     dir.join("credentials/stripe")
 }
 
@@ -218,11 +218,11 @@ pub fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn json_lines(path: &Path) -> anyhow::Result<Vec<Value>> {
+pub fn read_json_lines(path: &Path) -> anyhow::Result<Vec<Value>> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
         text => text.with_context(|| path.display().to_string())?,
     };
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-    whole.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
+    let complete = text.rfind('\n').map_or("", |end| &text[..end]);
+    complete.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
 }

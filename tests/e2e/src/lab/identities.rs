@@ -39,19 +39,19 @@ impl Identities {
 
     /// The SPIFFE ID of a workload.
     #[must_use]
-    pub fn of(&self, workload: Workload) -> String {
-        format!("spiffe://{}{}", self.trust_domain(), workload.path())
+    pub fn spiffe_id(&self, workload: Workload) -> String {
+        format!("spiffe://{}{}", self.trust_domain(), workload.spiffe_path())
     }
 
     /// Chain and key of an SVID of a workload, as somebody has it who stole it.
     ///
     /// # Errors
     /// When it cannot be issued.
-    pub fn svid(&self, workload: Workload) -> anyhow::Result<String> {
+    pub fn issue_svid(&self, workload: Workload) -> anyhow::Result<String> {
         match self {
-            Self::Dev(ca) => ca.leaf(Some(&self.of(workload)), Some(&workload.host())),
+            Self::Dev(ca) => ca.leaf(Some(&self.spiffe_id(workload)), Some(&workload.host())),
             Self::Files(svids) => svids.issue(workload),
-            Self::Spire(spire) => spire.mint(&self.of(workload)),
+            Self::Spire(spire) => spire.mint(&self.spiffe_id(workload)),
         }
     }
 }

@@ -7,64 +7,64 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use super::files::{self, NodeFiles};
+use super::files::{self, SupervisorParams};
 use super::identities::Identities;
-use super::pki::Handover;
-use super::spawn::{Net, Proc};
+use super::pki::SecretPipe;
+use super::spawn::{NetNs, LabProcess};
 use super::wait_for;
 
-const PROMPT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Until everything is drained: the workloads of the lab have half a minute for it.
-const DRAIN: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// What callers outside check the workloads with.
 pub const WORKLOAD_CA: &str = "workload-ca.pem";
 
 /// One of up to two instances of a node.
-pub struct Instance {
+pub struct SupervisorInstance {
     /// Folder of what it has to itself: configuration, store, log and operator's socket.
     pub dir: PathBuf,
     slot: usize,
-    home: Home,
-    running: Option<Proc>,
+    env: InstanceEnv,
+    process: Option<LabProcess>,
 }
 
 /// Where the instances of a node live.
 #[derive(Clone)]
-pub struct Home {
+pub struct InstanceEnv {
     /// The node's network namespace.
-    pub net: Net,
+    pub net: NetNs,
     /// Folder of the run.
-    pub run: PathBuf,
+    pub run_dir: PathBuf,
     /// Folder of the logs.
-    pub logs: PathBuf,
+    pub log_dir: PathBuf,
     /// The user to become.
     pub run_as: Option<u32>,
 }
 
-impl Instance {
+impl SupervisorInstance {
     /// Makes the folder of the instance in this slot. The first one has its files among those of the node.
     ///
     /// # Errors
     /// When the folder cannot be made.
-    pub fn prepare(home: &Home, slot: usize) -> anyhow::Result<Self> {
-        let dir = home.run.join(if slot == 0 { "node" } else { "node-b" });
+    pub fn prepare(env: &InstanceEnv, slot: usize) -> anyhow::Result<Self> {
+        let dir = env.run_dir.join(if slot == 0 { "node" } else { "node-b" });
         fs::create_dir_all(&dir)?;
-        if let Some(uid) = home.run_as {
+        if let Some(uid) = env.run_as {
             chown(&dir, Some(uid), Some(uid))?;
             fs::set_permissions(&dir, fs::Permissions::from_mode(0o750))?;
         }
-        Ok(Self { dir, slot, home: home.clone(), running: None })
+        Ok(Self { dir, slot, env: env.clone(), process: None })
     }
 
     /// Its configuration.
     #[must_use]
-    pub fn config(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         self.dir.join("supervisor.toml")
     }
 
     /// Its operator's socket.
     #[must_use]
-    pub fn socket(&self) -> PathBuf {
+    pub fn admin_socket(&self) -> PathBuf {
         self.dir.join("admin.sock")
     }
 
@@ -73,18 +73,18 @@ impl Instance {
     /// # Errors
     /// When it does not come up, with what it said.
     pub fn start(&mut self, program: &Path, identities: &Identities) -> anyhow::Result<()> {
-        let Home { net, run, logs, run_as } = &self.home;
-        let node = run.join("node");
+        let InstanceEnv { net, run_dir, log_dir, run_as } = &self.env;
+        let node = run_dir.join("node");
         let roots = node.join(WORKLOAD_CA);
         // Open until the supervisor has started.
         let mut handover = None;
         let identity = match identities {
             Identities::Dev(ca) => {
-                let number = handover.insert(Handover::new(&ca.identity())?).number();
-                format!("source = \"dev\"\nca_fd = {number}\nbundle_out = \"{}\"\n", roots.display())
+                let fd = handover.insert(SecretPipe::new(&ca.identity())?).fd();
+                format!("source = \"dev\"\nca_fd = {fd}\nbundle_out = \"{}\"\n", roots.display())
             }
             Identities::Files(svids) => {
-                fs::copy(svids.roots(), &roots)?;
+                fs::copy(svids.bundle_path(), &roots)?;
                 let (domain, dir) = (identities.trust_domain(), svids.dir().display());
                 format!("source = \"files\"\ntrust_domain = \"{domain}\"\ndir = \"{dir}\"\n")
             }
@@ -94,28 +94,28 @@ impl Instance {
                 format!("source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\n", socket.display())
             }
         };
-        let files = NodeFiles {
+        let params = SupervisorParams {
             dir: &node,
-            own: &self.dir,
+            instance_dir: &self.dir,
             slot: self.slot,
-            guest_root: &run.join("pods"),
-            control: &run.join("control/novalet.sock"),
+            guest_root: &run_dir.join("pods"),
+            control: &run_dir.join("control/novalet.sock"),
             identity: &identity,
             run_as: *run_as,
         };
-        fs::write(self.config(), files::supervisor(&files))?;
+        fs::write(self.config_path(), files::supervisor_config(&params))?;
         let name = if self.slot == 0 { "supervisor" } else { "supervisor-b" };
-        let argv = [program.to_owned(), "run".into(), "--config".into(), self.config()];
-        let mut running = Proc::start(name, *net, logs, argv)?;
-        wait_for("its admin socket", PROMPT, || {
-            running.check()?;
+        let argv = [program.to_owned(), "run".into(), "--config".into(), self.config_path()];
+        let mut process = LabProcess::start(name, *net, log_dir, argv)?;
+        wait_for("its admin socket", STARTUP_TIMEOUT, || {
+            process.check_alive()?;
             // One that was killed leaves its socket behind.
-            match std::os::unix::net::UnixStream::connect(self.socket()) {
+            match std::os::unix::net::UnixStream::connect(self.admin_socket()) {
                 Ok(_) => Ok(()),
                 Err(_) => bail!("not there yet"),
             }
         })?;
-        self.running = Some(running);
+        self.process = Some(process);
         Ok(())
     }
 
@@ -124,31 +124,31 @@ impl Instance {
     /// # Errors
     /// As [`Proc::stop`].
     pub fn stop(&mut self) -> anyhow::Result<()> {
-        self.running.take().map_or(Ok(()), |running| running.stop(DRAIN))
+        self.process.take().map_or(Ok(()), |process| process.stop(STOP_TIMEOUT))
     }
 
     /// Kills it, with everything that it has open. Nothing happens if it does not run.
     pub fn kill(&mut self) {
-        drop(self.running.take());
+        drop(self.process.take());
     }
 
     /// Fails when it has ended by itself.
     ///
     /// # Errors
     /// With its last words.
-    pub fn check(&mut self) -> anyhow::Result<()> {
-        self.running.as_mut().map_or(Ok(()), Proc::check)
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
+        self.process.as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
     /// Its process id; none when it does not run.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.running.as_ref().map(Proc::pid)
+        self.process.as_ref().map(LabProcess::pid)
     }
 
     /// What it said last.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        self.running.as_ref().map(Proc::log_tail).unwrap_or_default()
+        self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }
 }

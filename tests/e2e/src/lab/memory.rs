@@ -12,33 +12,33 @@ use anyhow::Context;
 use nix::unistd::{SysconfVar, Whence, lseek, sysconf};
 use rcgen::KeyPair;
 
-use super::search::Search;
+use super::search::PatternSearcher;
 
 /// Memory and files are read in pieces of this size.
-const PIECE: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 /// How much of a piece the next one begins with, so that nothing is cut in two: more than the longest string that is looked for.
 const OVERLAP: usize = 4096;
 /// A P-256 key in PKCS#8 form up to its secret number, and where that and the public key are in it.
-const KEY: [u8; 36] = *b"\x30\x81\x87\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
+const PKCS8_PREFIX: [u8; 36] = *b"\x30\x81\x87\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
     \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x6d\x30\x6b\x02\x01\x01\x04\x20";
-const SECRET: Range<usize> = 36..68;
-const PUBLIC: Range<usize> = 73..138;
+const PRIVATE_SCALAR: Range<usize> = 36..68;
+const PUBLIC_KEY: Range<usize> = 73..138;
 
 /// What is shown a piece of memory or of a file.
-type Look<'a> = &'a mut dyn FnMut(&[u8]);
+type ChunkVisitor<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// The private keys in a program's memory: public key and secret number.
 ///
 /// # Errors
 /// When its memory may not be read.
-pub fn private_keys(pid: u32) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let search = Search::new(vec![KEY.to_vec()])?;
+pub fn find_private_keys(pid: u32) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let search = PatternSearcher::new(vec![PKCS8_PREFIX.to_vec()])?;
     let mut keys = BTreeMap::new();
-    memory(pid, &mut |piece| {
-        search.scan(piece, &mut |_, start| {
+    visit_memory(pid, &mut |chunk| {
+        search.scan(chunk, &mut |_, start| {
             // What is left of a key that was partly overwritten is none.
-            if let Some(der) = piece.get(start..start + PUBLIC.end).filter(|der| KeyPair::try_from(*der).is_ok()) {
-                keys.insert(der[PUBLIC].to_vec(), der[SECRET].to_vec());
+            if let Some(der) = chunk.get(start..start + PUBLIC_KEY.end).filter(|der| KeyPair::try_from(*der).is_ok()) {
+                keys.insert(der[PUBLIC_KEY].to_vec(), der[PRIVATE_SCALAR].to_vec());
             }
         });
     })?;
@@ -49,9 +49,9 @@ pub fn private_keys(pid: u32) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
 ///
 /// # Errors
 /// When it may not be read.
-pub fn in_memory(search: &Search, pid: u32) -> anyhow::Result<HashSet<usize>> {
+pub fn search_memory(search: &PatternSearcher, pid: u32) -> anyhow::Result<HashSet<usize>> {
     let mut found = HashSet::new();
-    memory(pid, &mut |piece| note(search, piece, &mut found))?;
+    visit_memory(pid, &mut |chunk| record_matches(search, chunk, &mut found))?;
     Ok(found)
 }
 
@@ -59,14 +59,14 @@ pub fn in_memory(search: &Search, pid: u32) -> anyhow::Result<HashSet<usize>> {
 ///
 /// # Errors
 /// When one cannot be read.
-pub fn in_files(search: &Search, files: &[PathBuf]) -> anyhow::Result<HashSet<usize>> {
-    let (mut found, mut seen) = (HashSet::new(), HashSet::new());
+pub fn search_files(search: &PatternSearcher, files: &[PathBuf]) -> anyhow::Result<HashSet<usize>> {
+    let (mut found, mut visited) = (HashSet::new(), HashSet::new());
     for path in files {
         // What was closed or removed meanwhile is no longer there.
-        let Ok(facts) = fs::metadata(path) else { continue };
-        if seen.insert((facts.dev(), facts.ino())) {
-            let read = file(path, &mut |piece| note(search, piece, &mut found));
-            read.with_context(|| path.display().to_string())?;
+        let Ok(metadata) = fs::metadata(path) else { continue };
+        if visited.insert((metadata.dev(), metadata.ino())) {
+            let result = visit_file(path, &mut |chunk| record_matches(search, chunk, &mut found));
+            result.with_context(|| path.display().to_string())?;
         }
     }
     Ok(found)
@@ -76,7 +76,7 @@ pub fn in_files(search: &Search, files: &[PathBuf]) -> anyhow::Result<HashSet<us
 ///
 /// # Errors
 /// When there is no list of processes.
-pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
+pub fn process_tree(pid: u32) -> anyhow::Result<Vec<u32>> {
     let child_and_parent = |entry: fs::DirEntry| {
         let child: u32 = entry.file_name().to_str()?.parse().ok()?;
         let status = fs::read_to_string(entry.path().join("status")).ok()?;
@@ -84,13 +84,13 @@ pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
         // What has ended and was not waited for has no memory any more.
         status.contains("\nVmSize:").then_some((child, parent))
     };
-    let all: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(child_and_parent).collect();
-    let (mut family, mut next) = (vec![pid], 0);
-    while let Some(&member) = family.get(next) {
-        family.extend(all.iter().filter(|(_, parent)| *parent == member).map(|(child, _)| *child));
+    let processes: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(child_and_parent).collect();
+    let (mut tree, mut next) = (vec![pid], 0);
+    while let Some(&member) = tree.get(next) {
+        tree.extend(processes.iter().filter(|(_, parent)| *parent == member).map(|(child, _)| *child));
         next += 1;
     }
-    Ok(family)
+    Ok(tree)
 }
 
 /// The regular files that a program has open, also those without a name. The memory of a microVM is one of these.
@@ -98,22 +98,22 @@ pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
 /// # Errors
 /// When they may not be listed.
 pub fn open_files(pid: u32) -> anyhow::Result<Vec<PathBuf>> {
-    let folder = format!("/proc/{pid}/fd");
-    let all = fs::read_dir(&folder).context(folder)?.flatten().map(|entry| entry.path());
-    Ok(all.filter(|path| fs::metadata(path).is_ok_and(|facts| facts.is_file())).collect())
+    let dir = format!("/proc/{pid}/fd");
+    let paths = fs::read_dir(&dir).context(dir)?.flatten().map(|entry| entry.path());
+    Ok(paths.filter(|path| fs::metadata(path).is_ok_and(|metadata| metadata.is_file())).collect())
 }
 
 /// The regular files in a folder and in those below it.
 ///
 /// # Errors
 /// When a folder cannot be read.
-pub fn files_below(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub fn list_files_recursive(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+    for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let entry = entry?;
         let kind = entry.file_type()?;
         if kind.is_dir() {
-            files.extend(files_below(&entry.path())?);
+            files.extend(list_files_recursive(&entry.path())?);
         } else if kind.is_file() {
             files.push(entry.path());
         }
@@ -121,76 +121,76 @@ pub fn files_below(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn note(search: &Search, piece: &[u8], found: &mut HashSet<usize>) {
-    search.scan(piece, &mut |which, _| {
-        found.insert(which);
+fn record_matches(search: &PatternSearcher, chunk: &[u8], found: &mut HashSet<usize>) {
+    search.scan(chunk, &mut |index, _| {
+        found.insert(index);
     });
 }
 
-fn memory(pid: u32, look: Look<'_>) -> anyhow::Result<()> {
+fn visit_memory(pid: u32, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
     let open =
         |name: &str| File::open(format!("/proc/{pid}/{name}")).with_context(|| format!("{name} of process {pid}"));
-    let (memory, pages) = (open("mem")?, open("pagemap")?);
-    for range in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines().filter_map(readable) {
-        for part in present(&pages, &range)? {
+    let (memory, pagemap) = (open("mem")?, open("pagemap")?);
+    for range in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines().filter_map(readable_range) {
+        for populated in populated_ranges(&pagemap, &range)? {
             // Fails where the program has given the memory back meanwhile.
-            let _ = pieces(&memory, part, look);
+            let _ = visit_range(&memory, populated, visit);
         }
     }
     Ok(())
 }
 
 /// The addresses in a line of `/proc/<pid>/maps`, if the program can read there.
-fn readable(line: &str) -> Option<Range<u64>> {
-    let mut words = line.split_whitespace();
-    let (start, end) = words.next()?.split_once('-')?;
-    let is_readable = words.next()?.starts_with('r');
+fn readable_range(line: &str) -> Option<Range<u64>> {
+    let mut fields = line.split_whitespace();
+    let (start, end) = fields.next()?.split_once('-')?;
+    let is_readable = fields.next()?.starts_with('r');
     // Pages of the kernel; and a guest's memory, which is read as the file that it is.
-    let is_other = line.contains(" [v") || line.contains(" /memfd:");
+    let is_excluded = line.contains(" [v") || line.contains(" /memfd:");
     let address = |text: &str| u64::from_str_radix(text, 16).ok();
-    if is_readable && !is_other { Some(address(start)?..address(end)?) } else { None }
+    if is_readable && !is_excluded { Some(address(start)?..address(end)?) } else { None }
 }
 
 /// The parts of a range of addresses that there are pages for: reading anywhere else would make some.
-fn present(pages: &File, range: &Range<u64>) -> anyhow::Result<Vec<Range<u64>>> {
+fn populated_ranges(pagemap: &File, range: &Range<u64>) -> anyhow::Result<Vec<Range<u64>>> {
     let size = u64::try_from(sysconf(SysconfVar::PAGE_SIZE)?.context("the size of a page")?)?;
     let mut entries = vec![0_u8; usize::try_from((range.end - range.start) / size * 8)?];
-    pages.read_exact_at(&mut entries, range.start / size * 8)?;
-    let mut parts: Vec<Range<u64>> = Vec::new();
+    pagemap.read_exact_at(&mut entries, range.start / size * 8)?;
+    let mut ranges: Vec<Range<u64>> = Vec::new();
     for (start, entry) in (range.start..range.end).step_by(usize::try_from(size)?).zip(entries.as_chunks::<8>().0) {
         // The two highest bits: in memory, swapped out.
         if u64::from_ne_bytes(*entry) >> 62 == 0 {
             continue;
         }
-        match parts.last_mut().filter(|last| last.end == start) {
+        match ranges.last_mut().filter(|last| last.end == start) {
             Some(last) => last.end += size,
-            None => parts.push(start..start + size),
+            None => ranges.push(start..start + size),
         }
     }
-    Ok(parts)
+    Ok(ranges)
 }
 
-fn file(path: &Path, look: Look<'_>) -> anyhow::Result<()> {
-    let (file, mut at) = (File::open(path)?, 0);
+fn visit_file(path: &Path, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
+    let (file, mut offset) = (File::open(path)?, 0);
     // From data to data, over the holes: the memory of a guest has large ones.
-    while let Ok(start) = lseek(&file, at, Whence::SeekData) {
-        at = lseek(&file, start, Whence::SeekHole)?;
-        pieces(&file, u64::try_from(start)?..u64::try_from(at)?, look)?;
+    while let Ok(start) = lseek(&file, offset, Whence::SeekData) {
+        offset = lseek(&file, start, Whence::SeekHole)?;
+        visit_range(&file, u64::try_from(start)?..u64::try_from(offset)?, visit)?;
     }
     Ok(())
 }
 
-fn pieces(file: &File, range: Range<u64>, look: Look<'_>) -> io::Result<()> {
-    let mut at = range.start;
-    let mut buffer = vec![0_u8; usize::try_from(range.end - at).unwrap_or(PIECE).min(PIECE)];
+fn visit_range(file: &File, range: Range<u64>, visit: ChunkVisitor<'_>) -> io::Result<()> {
+    let mut offset = range.start;
+    let mut buffer = vec![0_u8; usize::try_from(range.end - offset).unwrap_or(CHUNK_SIZE).min(CHUNK_SIZE)];
     loop {
-        let wanted = usize::try_from(range.end - at).unwrap_or(PIECE).min(PIECE);
-        let read = file.read_at(&mut buffer[..wanted], at)?;
-        look(&buffer[..read]);
-        if read < PIECE {
+        let len = usize::try_from(range.end - offset).unwrap_or(CHUNK_SIZE).min(CHUNK_SIZE);
+        let read = file.read_at(&mut buffer[..len], offset)?;
+        visit(&buffer[..read]);
+        if read < CHUNK_SIZE {
             return Ok(());
         }
-        at += (PIECE - OVERLAP) as u64;
+        offset += (CHUNK_SIZE - OVERLAP) as u64;
     }
 }
 
@@ -201,23 +201,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_string_is_found_in_memory_and_in_a_file_without_a_name() {
-        let string = |first: u8| (first..first + 40).map(|byte| byte.wrapping_mul(37)).collect::<Vec<u8>>();
-        let search = Search::new(vec![string(1), string(101)]).expect("long enough");
+    fn finds_pattern_in_memory_and_unlinked_file() {
+        let pattern = |first: u8| (first..first + 40).map(|byte| byte.wrapping_mul(37)).collect::<Vec<u8>>();
+        let search = PatternSearcher::new(vec![pattern(1), pattern(101)]).expect("long enough");
         let mut file = tempfile::tempfile().expect("a file");
         // Behind a hole, and across the border of two pieces.
-        file.seek(SeekFrom::Start(4 * PIECE as u64)).expect("sought");
-        file.write_all(&[vec![0; PIECE - 20], string(1)].concat()).expect("written");
+        file.seek(SeekFrom::Start(4 * CHUNK_SIZE as u64)).expect("sought");
+        file.write_all(&[vec![0; CHUNK_SIZE - 20], pattern(1)].concat()).expect("written");
         let pid = std::process::id();
-        assert_eq!(in_memory(&search, pid).expect("our own"), HashSet::from([0, 1]), "the search itself is there");
+        assert_eq!(search_memory(&search, pid).expect("our own"), HashSet::from([0, 1]), "the search itself is there");
         let files = open_files(pid).expect("our own");
-        assert_eq!(in_files(&search, &files).expect("our own"), HashSet::from([0]));
+        assert_eq!(search_files(&search, &files).expect("our own"), HashSet::from([0]));
     }
 
     #[test]
-    fn a_private_key_in_memory_is_found_with_its_public_key() {
+    fn finds_private_key_in_memory() {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
-        let keys = private_keys(std::process::id()).expect("our own");
-        assert_eq!(keys.get(key.public_key_raw()).map(Vec::as_slice), Some(&key.serialized_der()[SECRET]));
+        let keys = find_private_keys(std::process::id()).expect("our own");
+        assert_eq!(keys.get(key.public_key_raw()).map(Vec::as_slice), Some(&key.serialized_der()[PRIVATE_SCALAR]));
     }
 }

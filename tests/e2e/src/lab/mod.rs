@@ -32,22 +32,22 @@ pub mod world;
 use std::time::{Duration, Instant};
 
 /// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// Waits until `look` gives something, at most `limit`.
 ///
 /// # Errors
 /// When the time is over, with `what` and the last reason why not; at once when a process of the lab has ended.
-pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub fn wait_for<T>(description: &str, timeout: Duration, mut probe: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
-        match look() {
+        match probe() {
             Ok(value) => return Ok(value),
-            Err(error) if error.is::<spawn::Ended>() => return Err(error),
-            Err(error) if start.elapsed() > limit => {
-                return Err(error.context(format!("{what}: not within {} s", limit.as_secs())));
+            Err(error) if error.is::<spawn::ProcessExitedError>() => return Err(error),
+            Err(error) if start.elapsed() > timeout => {
+                return Err(error.context(format!("{description}: not within {} s", timeout.as_secs())));
             }
-            Err(_) => std::thread::sleep(POLL),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }

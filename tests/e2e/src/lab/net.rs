@@ -7,35 +7,35 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::spawn::{Net, Proc, command, run};
-use crate::programs::talk::{Outcome, Step};
+use super::spawn::{NetNs, LabProcess, command, run};
+use crate::programs::talk::{ScriptOutcome, Step};
 
 /// Workload addresses come from here.
 pub const SUBNET: &str = "10.64.3.0/26";
 /// The node's own address, outside of the subnet: the supervisor refuses to manage routes of its own address.
-pub const MANAGEMENT: &str = "10.64.99.2";
+pub const MANAGEMENT_IP: &str = "10.64.99.2";
 /// The resolver in the world.
-pub const DNS: &str = "10.64.99.53";
+pub const DNS_IP: &str = "10.64.99.53";
 /// The stub of api.stripe.com.
-pub const STRIPE: &str = "10.64.99.80";
+pub const STRIPE_IP: &str = "10.64.99.80";
 /// The server that speaks first.
-pub const TCP_FIRST: &str = "10.64.99.90";
+pub const TCP_FIRST_IP: &str = "10.64.99.90";
 /// The caller that knows nothing of us.
-pub const OUTSIDE: &str = "10.64.98.10";
+pub const OUTSIDE_IP: &str = "10.64.98.10";
 
 /// The namespaces, alive as long as this value.
 pub struct Network {
     /// The supervisors that workloads share, and what belongs to them.
-    pub node: Net,
+    pub node: NetNs,
     /// nova-agent: with them, or where the switch is.
-    pub agent: Net,
+    pub agent: NetNs,
     /// Resolver, upstreams, and the router between the others.
-    pub world: Net,
+    pub world: NetNs,
     /// External callers.
-    pub outside: Net,
+    pub outside: NetNs,
     /// Further options of nova-agent on this network.
     pub agent_options: Vec<String>,
-    _holders: Vec<Proc>,
+    _holders: Vec<LabProcess>,
 }
 
 impl Network {
@@ -43,8 +43,8 @@ impl Network {
     ///
     /// # Errors
     /// When the kernel or `ip` refuses.
-    pub fn make(logs: &Path) -> anyhow::Result<Self> {
-        Self::make_with(logs, |node, Net(world)| {
+    pub fn create(log_dir: &Path) -> anyhow::Result<Self> {
+        Self::create_with(log_dir, |node, NetNs(world)| {
             ip(node, &format!("link add up0 type veth peer name node0 netns {world}"))
         })
     }
@@ -53,19 +53,19 @@ impl Network {
     ///
     /// # Errors
     /// As there.
-    pub fn make_with(logs: &Path, connect: impl FnOnce(Net, Net) -> anyhow::Result<()>) -> anyhow::Result<Self> {
-        let (node_holder, node) = Proc::hold_net("node", logs)?;
-        let (world_holder, world) = Proc::hold_net("world", logs)?;
-        let (outside_holder, outside) = Proc::hold_net("outside", logs)?;
+    pub fn create_with(log_dir: &Path, connect: impl FnOnce(NetNs, NetNs) -> anyhow::Result<()>) -> anyhow::Result<Self> {
+        let (node_holder, node) = LabProcess::create_netns("node", log_dir)?;
+        let (world_holder, world) = LabProcess::create_netns("world", log_dir)?;
+        let (outside_holder, outside) = LabProcess::create_netns("outside", log_dir)?;
         for net in [node, world, outside] {
             ip(net, "link set lo up")?;
         }
         let peer = world.0;
         connect(node, world)?;
         ip(outside, &format!("link add up0 type veth peer name out0 netns {peer}"))?;
-        ip(node, &format!("addr add {MANAGEMENT}/24 dev up0"))?;
+        ip(node, &format!("addr add {MANAGEMENT_IP}/24 dev up0"))?;
         ip(node, "link set up0 up")?;
-        for address in ["10.64.99.1", DNS, STRIPE, TCP_FIRST] {
+        for address in ["10.64.99.1", DNS_IP, STRIPE_IP, TCP_FIRST_IP] {
             ip(world, &format!("addr add {address}/24 dev node0"))?;
         }
         ip(world, "addr add 10.64.98.1/24 dev out0")?;
@@ -73,7 +73,7 @@ impl Network {
         ip(world, "link set out0 up")?;
         ip(world, &format!("route add {SUBNET} dev node0"))?;
         ip(node, "route add default via 10.64.99.1")?;
-        ip(outside, &format!("addr add {OUTSIDE}/24 dev up0"))?;
+        ip(outside, &format!("addr add {OUTSIDE_IP}/24 dev up0"))?;
         ip(outside, "link set up0 up")?;
         ip(outside, "route add default via 10.64.98.1")?;
         run(&mut command(world, ["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?)?;
@@ -88,18 +88,18 @@ impl Network {
     ///
     /// # Errors
     /// When `ip` refuses.
-    pub fn link_outside(&self, is_there: bool) -> anyhow::Result<()> {
-        ip(self.world, if is_there { "link set out0 up" } else { "link set out0 down" })
+    pub fn set_outside_link(&self, up: bool) -> anyhow::Result<()> {
+        ip(self.world, if up { "link set out0 up" } else { "link set out0 down" })
     }
 
     /// A scripted conversation of a caller outside.
     ///
     /// # Errors
     /// When it cannot be run.
-    pub fn talk_from_outside(&self, to: SocketAddr, script: &[Step], limit: Duration) -> anyhow::Result<Outcome> {
-        let me = std::env::current_exe()?.display().to_string();
-        let (to, limit) = (format!("tcp:{to}"), limit.as_millis().to_string());
-        let mut command = command(self.outside, [&me, "talk", "--to", &to, "--timeout-ms", &limit])?;
+    pub fn run_script_from_outside(&self, to: SocketAddr, script: &[Step], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
+        let current_exe = std::env::current_exe()?.display().to_string();
+        let (to, timeout) = (format!("tcp:{to}"), timeout.as_millis().to_string());
+        let mut command = command(self.outside, [&current_exe, "talk", "--to", &to, "--timeout-ms", &timeout])?;
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         serde_json::to_writer(child.stdin.take().context("stdin")?, script)?;
         Ok(serde_json::from_slice(&child.wait_with_output()?.stdout)?)
@@ -110,7 +110,7 @@ impl Network {
 ///
 /// # Errors
 /// When it fails, with what it said.
-pub fn ip(net: Net, arguments: &str) -> anyhow::Result<()> {
+pub fn ip(net: NetNs, arguments: &str) -> anyhow::Result<()> {
     run(&mut command(net, ["ip"].into_iter().chain(arguments.split(' ')))?)?;
     Ok(())
 }

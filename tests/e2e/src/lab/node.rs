@@ -10,19 +10,19 @@ use anyhow::{Context, bail};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::{Value, json};
 
-use super::agent::Agent;
+use super::agent::NodeAgent;
 use super::files::{self, Workload};
-use super::guest::{Guest, Way};
+use super::guest::{Guest, GuestLink};
 use super::identities::{Identities, Issuer};
-use super::instance::{Home, Instance, WORKLOAD_CA};
+use super::instance::{InstanceEnv, SupervisorInstance, WORKLOAD_CA};
 use super::net::Network;
-use super::pki::{Ca, Handover};
+use super::pki::{Ca, SecretPipe};
 use super::spawn::{command, log_tail, run};
 use super::spire::Spire;
-use super::stage::{GuestKind, Stage};
+use super::stage::{GuestKind, Artifacts};
 use super::svids::SvidFiles;
-use super::syscalls::Syscalls;
-use super::world::{STRIPE_HOST, World};
+use super::syscalls::SyscallSupervisor;
+use super::world::{STRIPE_HOST, ExternalServers};
 use super::{wait_for, web};
 use crate::programs::{client, talk};
 
@@ -31,40 +31,40 @@ const SUPERVISOR_UID: u32 = 64_000;
 /// That of the syscall supervisor. It makes sockets in the pods' folders as well, so it is in the same group.
 const SYSCALL_UID: u32 = 64_010;
 /// Those of the VMMs, each pod's its own.
-const VMM_USERS: &str = "64100-64199";
+const VMM_UID_RANGE: &str = "64100-64199";
 /// A guest under emulation on a busy machine takes its time.
-const BOOT: Duration = Duration::from_secs(240);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
 /// The port that guests dial for the first instance; the second has the next one.
 const HOST_PORT: usize = 15001;
 
 /// A running node with its world.
-pub struct Node {
+pub struct LabNode {
     /// What the guests are.
     pub kind: GuestKind,
     /// The binaries.
-    pub stage: Stage,
+    pub artifacts: Artifacts,
     /// Folder of the run.
-    pub run: PathBuf,
+    pub run_dir: PathBuf,
     /// Who the outside is.
-    pub world: World,
+    pub external: ExternalServers,
     /// Who issues the identities of the workloads.
     pub identities: Identities,
     /// The CA that a rule names.
     pub partner_ca: Ca,
     /// A CA that nobody knows.
-    pub stranger_ca: Ca,
+    pub untrusted_ca: Ca,
     /// The namespaces.
     pub net: Network,
     /// Who decides the apps' syscalls, where their workload has an image.
-    pub syscalls: Syscalls,
+    pub syscalls: SyscallSupervisor,
     /// The instances of the supervisor, by slot.
-    pub supervisors: Vec<Instance>,
+    pub supervisors: Vec<SupervisorInstance>,
     /// nova-agent.
-    pub agent: Agent,
+    pub agent: NodeAgent,
 }
 
 /// What differs between nodes.
-pub struct Setup<'a> {
+pub struct NodeOptions<'a> {
     /// What the guests are.
     pub kind: GuestKind,
     /// Who issues the identities of the workloads.
@@ -72,25 +72,25 @@ pub struct Setup<'a> {
     /// The program of each instance of the supervisor.
     pub programs: &'a [PathBuf],
     /// Whether guests outlive nova-agent.
-    pub keeps_guests: bool,
+    pub keep_guests: bool,
 }
 
 /// Shows what is going on while it goes on.
-pub fn step<T>(what: &str, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub fn step<T>(description: &str, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
-    eprint!("{what} ...");
-    let done = action().with_context(|| what.to_owned());
-    eprintln!(" {} ({:.1} s)", if done.is_ok() { "done" } else { "FAILED" }, start.elapsed().as_secs_f64());
-    done
+    eprint!("{description} ...");
+    let result = action().with_context(|| description.to_owned());
+    eprintln!(" {} ({:.1} s)", if result.is_ok() { "done" } else { "FAILED" }, start.elapsed().as_secs_f64());
+    result
 }
 
-impl Node {
+impl LabNode {
     /// Starts everything and waits until every workload serves.
     ///
     /// # Errors
     /// When a part does not come up, with what it said.
-    pub fn start(stage: &Stage, setup: &Setup<'_>, run_dir: &Path) -> anyhow::Result<Self> {
-        Self::start_on(Network::make, stage, setup, run_dir)
+    pub fn start(artifacts: &Artifacts, options: &NodeOptions<'_>, run_dir: &Path) -> anyhow::Result<Self> {
+        Self::start_on(Network::create, artifacts, options, run_dir)
     }
 
     /// As [`Node::start`], on the network that `make` makes; it is given the folder of the logs.
@@ -98,58 +98,58 @@ impl Node {
     /// # Errors
     /// As there.
     pub fn start_on(
-        make: impl FnOnce(&Path) -> anyhow::Result<Network>,
-        stage: &Stage,
-        setup: &Setup<'_>,
+        create_network: impl FnOnce(&Path) -> anyhow::Result<Network>,
+        artifacts: &Artifacts,
+        options: &NodeOptions<'_>,
         run_dir: &Path,
     ) -> anyhow::Result<Self> {
-        let kind = setup.kind;
-        let logs = run_dir.join("logs");
-        fs::create_dir(&logs)?;
-        let net = step("network: namespaces node, world and outside", || make(&logs))?;
-        let (partner_ca, stranger_ca) = (
+        let kind = options.kind;
+        let log_dir = run_dir.join("logs");
+        fs::create_dir(&log_dir)?;
+        let net = step("network: namespaces node, world and outside", || create_network(&log_dir))?;
+        let (partner_ca, untrusted_ca) = (
             Ca::new("lab partner CA", Some("spiffe://partner"))?,
             Ca::new("lab stranger CA", Some("spiffe://partner"))?,
         );
         let stripe_ca = Ca::new("lab stripe CA", None)?;
-        let world = step("world: resolver, api.stripe.com stub, TCP server", || {
-            World::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &logs)
+        let external = step("world: resolver, api.stripe.com stub, TCP server", || {
+            ExternalServers::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &log_dir)
         })?;
-        let identities = match setup.issuer {
+        let identities = match options.issuer {
             Issuer::Dev => Identities::Dev(Box::new(Ca::new("lab dev CA", Some("spiffe://dev.invalid"))?)),
-            Issuer::Files => Identities::Files(Box::new(SvidFiles::make(run_dir.join("svids"))?)),
+            Issuer::Files => Identities::Files(Box::new(SvidFiles::create(run_dir.join("svids"))?)),
             Issuer::Spire => step("SPIRE: server, agent, an entry for each workload", || {
-                start_spire(stage, kind, &net, run_dir, &logs)
+                start_spire(artifacts, kind, &net, run_dir, &log_dir)
             })?,
         };
         let dir = run_dir.join("node");
         fs::create_dir(&dir)?;
         fs::write(dir.join("partner-ca.pem"), partner_ca.certificate())?;
         fs::write(dir.join("stripe-ca.pem"), stripe_ca.certificate())?;
-        fs::write(dir.join("placements.yaml"), files::placements(kind, identities.trust_domain()))?;
-        make_signing_key(&dir)?;
-        step("policy: rules compiled, bundle signed", || publish(stage, &dir, files::RULES))?;
+        fs::write(dir.join("placements.yaml"), files::placements_yaml(kind, identities.trust_domain()))?;
+        write_signing_key(&dir)?;
+        step("policy: rules compiled, bundle signed", || build_bundle(artifacts, &dir, files::RULES))?;
         let user = run_as(kind).map(|group| (SYSCALL_UID, group));
-        let mut syscalls = Syscalls::prepare(&stage.bins, net.node, run_dir, &logs, user)?;
-        let agent = start_novalet(stage, setup, &net, run_dir, &syscalls)?;
+        let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
+        let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
         files::write_credential(&dir, run_as(kind))?;
-        let home = Home { net: net.node, run: run_dir.to_owned(), logs, run_as: run_as(kind) };
+        let instance_env = InstanceEnv { net: net.node, run_dir: run_dir.to_owned(), log_dir, run_as: run_as(kind) };
         let mut supervisors = Vec::new();
-        for (slot, program) in setup.programs.iter().enumerate() {
-            let mut instance = Instance::prepare(&home, slot)?;
+        for (slot, program) in options.programs.iter().enumerate() {
+            let mut instance = SupervisorInstance::prepare(&instance_env, slot)?;
             step("supervisor: started", || instance.start(program, &identities))?;
             supervisors.push(instance);
         }
-        step("syscall supervisor: started", || syscalls.run(false))?;
+        step("syscall supervisor: started", || syscalls.start(false))?;
         let run = run_dir.to_owned();
         let mut node = Self {
             kind,
-            stage: stage.clone(),
-            run,
-            world,
+            artifacts: artifacts.clone(),
+            run_dir: run,
+            external,
             identities,
             partner_ca,
-            stranger_ca,
+            untrusted_ca,
             net,
             syscalls,
             supervisors,
@@ -166,16 +166,16 @@ impl Node {
     /// # Errors
     /// When one does not in time.
     pub fn wait_until_serving(&mut self) -> anyhow::Result<()> {
-        self.wait_until_these_serve(&files::WORKLOADS)
+        self.wait_for_workloads(&files::WORKLOADS)
     }
 
     /// Waits until each of `workloads` serves.
     ///
     /// # Errors
     /// When one does not in time.
-    pub fn wait_until_these_serve(&mut self, workloads: &[Workload]) -> anyhow::Result<()> {
-        wait_for("workloads serve", BOOT, || {
-            self.check()?;
+    pub fn wait_for_workloads(&mut self, workloads: &[Workload]) -> anyhow::Result<()> {
+        wait_for("workloads serve", BOOT_TIMEOUT, || {
+            self.check_alive()?;
             for Workload { id, pod, .. } in workloads {
                 let phase = self.phase(pod)?;
                 if phase != "SERVING" {
@@ -189,10 +189,10 @@ impl Node {
 
     /// Prints the logs that explain a failed boot. They are in a tmpfs that disappears with the run.
     fn print_boot_logs(&self, workloads: &[Workload]) {
-        eprintln!("\n{}", self.last_words());
+        eprintln!("\n{}", self.log_tails());
         for Workload { pod, .. } in workloads {
-            let files = fs::read_dir(self.run.join("novalet/pods").join(pod)).into_iter().flatten().flatten();
-            for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == "log")) {
+            let files = fs::read_dir(self.run_dir.join("novalet/pods").join(pod)).into_iter().flatten().flatten();
+            for log in files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
                 eprintln!("{}:\n{}", log.display(), log_tail(&log));
             }
         }
@@ -202,10 +202,10 @@ impl Node {
     ///
     /// # Errors
     /// With its last words.
-    pub fn check(&mut self) -> anyhow::Result<()> {
-        self.agent.check()?;
-        self.syscalls.check()?;
-        self.supervisors.iter_mut().try_for_each(Instance::check)
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
+        self.agent.check_alive()?;
+        self.syscalls.check_alive()?;
+        self.supervisors.iter_mut().try_for_each(SupervisorInstance::check_alive)
     }
 
     /// What the supervisor acknowledged last for a pod.
@@ -223,7 +223,7 @@ impl Node {
     /// # Errors
     /// When it does not answer or has no such pod.
     pub fn pod(&self, pod: &str) -> anyhow::Result<Value> {
-        let mut status: Value = serde_json::from_str(&self.novalet(&["status", "--json"])?)?;
+        let mut status: Value = serde_json::from_str(&self.agent_cli(&["status", "--json"])?)?;
         let pods = status["pods"].as_array_mut().context("pods")?;
         let entry = pods.iter_mut().find(|entry| entry["pod_uid"] == pod).with_context(|| format!("no pod {pod}"))?;
         Ok(entry.take())
@@ -236,8 +236,8 @@ impl Node {
             GuestKind::Microvm => "vsock:2:15001",
             GuestKind::Process => "unix:/run/nova/link/host_15001",
         };
-        let way = Way::Hybrid(self.run.join("pods").join(workload.pod).join("v.sock"));
-        Guest { way, uplink: uplink.into() }
+        let link = GuestLink::Hybrid(self.run_dir.join("pods").join(workload.pod).join("v.sock"));
+        Guest { link, uplink: uplink.into() }
     }
 
     /// Boot token of a pod, as only nova-agent and the guest's root know it.
@@ -245,11 +245,11 @@ impl Node {
     /// # Errors
     /// When the pod has none.
     pub fn boot_token(&self, workload: Workload) -> anyhow::Result<[u8; 16]> {
-        let file = self.run.join("novalet/pods").join(workload.pod).join("guest.json");
+        let file = self.run_dir.join("novalet/pods").join(workload.pod).join("guest.json");
         let config: Value = match self.kind {
             GuestKind::Process => serde_json::from_slice(&fs::read(file)?)?,
             // A microVM has it in the last segment of its image.
-            GuestKind::Microvm => in_image(&file.with_file_name("initrd.cpio"))?,
+            GuestKind::Microvm => read_guest_config(&file.with_file_name("initrd.cpio"))?,
         };
         let token = hex::decode(config["boot_token"].as_str().context("boot_token")?)?;
         token.try_into().map_err(|_| anyhow::anyhow!("a boot token of another length"))
@@ -259,25 +259,25 @@ impl Node {
     ///
     /// # Errors
     /// When the rules have mistakes.
-    pub fn publish(&self, rules: &str) -> anyhow::Result<()> {
-        publish(&self.stage, &self.run.join("node"), rules)
+    pub fn publish_rules(&self, rules: &str) -> anyhow::Result<()> {
+        build_bundle(&self.artifacts, &self.run_dir.join("node"), rules)
     }
 
     /// The audit log so far.
     ///
     /// # Errors
     /// When it cannot be read.
-    pub fn audit(&self) -> anyhow::Result<Vec<Value>> {
-        files::json_lines(&self.run.join("node/audit.jsonl"))
+    pub fn audit_records(&self) -> anyhow::Result<Vec<Value>> {
+        files::read_json_lines(&self.run_dir.join("node/audit.jsonl"))
     }
 
     /// An operator's sub-command of the supervisor, with `--json`.
     ///
     /// # Errors
     /// When it fails.
-    pub fn supervisor(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let socket = self.run.join("node/admin.sock").display().to_string();
-        let mut command = Command::new(self.stage.host("nova-supervisor"));
+    pub fn supervisor_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let socket = self.run_dir.join("node/admin.sock").display().to_string();
+        let mut command = Command::new(self.artifacts.binary("nova-supervisor"));
         command.args(arguments).args(["--socket", &socket]);
         Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
     }
@@ -286,9 +286,9 @@ impl Node {
     ///
     /// # Errors
     /// When it fails.
-    pub fn novalet(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut command = Command::new(self.stage.host("nova-agent"));
-        command.args(arguments).arg("--run-dir").arg(self.run.join("novalet"));
+    pub fn agent_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut command = Command::new(self.artifacts.binary("nova-agent"));
+        command.args(arguments).arg("--run-dir").arg(self.run_dir.join("novalet"));
         Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
     }
 
@@ -296,21 +296,21 @@ impl Node {
     ///
     /// # Errors
     /// When the client cannot be run.
-    pub fn call_from_outside(
+    pub fn get_from_outside(
         &self,
         to: Workload,
         identity: Option<&str>,
         path: &str,
-    ) -> anyhow::Result<client::Outcome> {
-        let me = std::env::current_exe()?.display().to_string();
+    ) -> anyhow::Result<client::ClientOutcome> {
+        let current_exe = std::env::current_exe()?.display().to_string();
         let (address, sni) = (format!("{}:443", to.ip), to.host());
-        let roots = self.run.join("node").join(WORKLOAD_CA).display().to_string();
+        let roots = self.run_dir.join("node").join(WORKLOAD_CA).display().to_string();
         let mut argv: Vec<&str> =
-            vec![&me, "client", "--connect", &address, "--sni", &sni, "--roots", &roots, "--get", path];
-        let handover = identity.map(Handover::new).transpose()?;
-        let number = handover.as_ref().map(|pipe| pipe.number().to_string());
-        if let Some(number) = &number {
-            argv.extend(["--identity-fd", number]);
+            vec![&current_exe, "client", "--connect", &address, "--sni", &sni, "--roots", &roots, "--get", path];
+        let handover = identity.map(SecretPipe::new).transpose()?;
+        let fd = handover.as_ref().map(|pipe| pipe.fd().to_string());
+        if let Some(fd) = &fd {
+            argv.extend(["--identity-fd", fd]);
         }
         let output = run(&mut command(self.net.outside, argv)?)?;
         Ok(serde_json::from_slice(&output.stdout)?)
@@ -320,25 +320,25 @@ impl Node {
     ///
     /// # Errors
     /// When it cannot be run.
-    pub fn talk_from_outside(
+    pub fn run_script_from_outside(
         &self,
         to: SocketAddr,
         script: &[talk::Step],
-        limit: Duration,
-    ) -> anyhow::Result<talk::Outcome> {
-        self.net.talk_from_outside(to, script, limit)
+        timeout: Duration,
+    ) -> anyhow::Result<talk::ScriptOutcome> {
+        self.net.run_script_from_outside(to, script, timeout)
     }
 
     /// Process id of the first supervisor; 0 when it does not run.
     #[must_use]
     pub fn supervisor_pid(&self) -> u32 {
-        self.supervisors.first().and_then(Instance::pid).unwrap_or_default()
+        self.supervisors.first().and_then(SupervisorInstance::pid).unwrap_or_default()
     }
 
     /// What the supervisor said last, for the report of a failure.
     #[must_use]
-    pub fn last_words(&self) -> String {
-        let supervisors: Vec<_> = self.supervisors.iter().map(Instance::log_tail).collect();
+    pub fn log_tails(&self) -> String {
+        let supervisors: Vec<_> = self.supervisors.iter().map(SupervisorInstance::log_tail).collect();
         let (supervisors, syscalls) = (supervisors.join("\nsupervisor:\n"), self.syscalls.log_tail());
         format!("supervisor:\n{supervisors}\nsyscall supervisor:\n{syscalls}\nnova-agent:\n{}", self.agent.log_tail())
     }
@@ -347,18 +347,18 @@ impl Node {
     ///
     /// # Errors
     /// When a file cannot be copied.
-    pub fn save(&self, folder: &Path) -> anyhow::Result<()> {
-        fs::create_dir_all(folder)?;
-        fs::copy(self.run.join("node/audit.jsonl"), folder.join("audit.jsonl"))?;
-        fs::copy(self.syscalls.dir.join("syscalls.jsonl"), folder.join("syscalls.jsonl"))?;
-        let pods = fs::read_dir(self.run.join("novalet/pods"))?.flatten().map(|entry| entry.path());
-        for source in pods.chain([self.run.join("logs"), self.run.join("world")]) {
+    pub fn save_logs(&self, dir: &Path) -> anyhow::Result<()> {
+        fs::create_dir_all(dir)?;
+        fs::copy(self.run_dir.join("node/audit.jsonl"), dir.join("audit.jsonl"))?;
+        fs::copy(self.syscalls.dir.join("syscalls.jsonl"), dir.join("syscalls.jsonl"))?;
+        let pods = fs::read_dir(self.run_dir.join("novalet/pods"))?.flatten().map(|entry| entry.path());
+        for source in pods.chain([self.run_dir.join("logs"), self.run_dir.join("world")]) {
             let prefix = source.file_name().unwrap_or_default().to_string_lossy().into_owned();
             for entry in fs::read_dir(&source)?.flatten().filter(|entry| entry.path().is_file()) {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 // Logs and records; not the images and keys beside them.
                 if name.ends_with(".log") || !name.contains('.') {
-                    fs::copy(entry.path(), folder.join(format!("{prefix}-{name}")))?;
+                    fs::copy(entry.path(), dir.join(format!("{prefix}-{name}")))?;
                 }
             }
         }
@@ -372,84 +372,84 @@ impl Node {
     pub fn stop(mut self) -> anyhow::Result<()> {
         self.agent.stop()?;
         self.syscalls.stop()?;
-        self.supervisors.iter_mut().try_for_each(Instance::stop)
+        self.supervisors.iter_mut().try_for_each(SupervisorInstance::stop)
     }
 }
 
 /// The last segment of a pod's image is a cpio archive whose only file is its configuration.
-fn in_image(image: &Path) -> anyhow::Result<Value> {
+fn read_guest_config(image: &Path) -> anyhow::Result<Value> {
     let bytes = fs::read(image)?;
     let name = b"nova/guest.json\0";
-    let at = bytes.windows(name.len()).rposition(|window| window == name).context("no guest.json in the image")?;
-    let start = at + bytes[at..].iter().position(|byte| *byte == b'{').context("no JSON in the image")?;
+    let offset = bytes.windows(name.len()).rposition(|window| window == name).context("no guest.json in the image")?;
+    let start = offset + bytes[offset..].iter().position(|byte| *byte == b'{').context("no JSON in the image")?;
     let mut values = serde_json::Deserializer::from_slice(&bytes[start..]).into_iter();
     Ok(values.next().context("no JSON in the image")??)
 }
 
 /// The key that signs bundles, and the file by which the node knows it.
-fn make_signing_key(dir: &Path) -> anyhow::Result<()> {
+fn write_signing_key(dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     files::write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
     fs::write(dir.join("keys.json"), json!({"lab": ["ES256", key.public_key_pem()]}).to_string())?;
     Ok(())
 }
 
-fn publish(stage: &Stage, dir: &Path, rules: &str) -> anyhow::Result<()> {
+fn build_bundle(artifacts: &Artifacts, dir: &Path, rules: &str) -> anyhow::Result<()> {
     fs::write(dir.join("rules.yaml"), rules)?;
-    let mut command = Command::new(stage.host("nova-policy"));
+    let mut command = Command::new(artifacts.binary("nova-policy"));
     command.current_dir(dir).args(["bundle", "build", "--rules", "rules.yaml", "--workloads", "placements.yaml"]);
     command.args(["--node", "node-1", "--key", "signing.pem", "--key-id", "lab", "-o", "bundle.tar.gz"]);
     run(&mut command)?;
     Ok(())
 }
 
-fn start_novalet(
-    stage: &Stage,
-    setup: &Setup<'_>,
+fn start_node_agent(
+    artifacts: &Artifacts,
+    options: &NodeOptions<'_>,
     net: &Network,
     run_dir: &Path,
-    syscalls: &Syscalls,
-) -> anyhow::Result<Agent> {
-    let kind = setup.kind;
+    syscalls: &SyscallSupervisor,
+) -> anyhow::Result<NodeAgent> {
+    let kind = options.kind;
     let control = run_dir.join("control");
     fs::create_dir(&control)?;
-    let text = |path: PathBuf| path.display().to_string();
-    let mut argv = vec![text(stage.host("nova-agent")), "run".into(), "--node".into(), "node-1".into()];
+    let path_string = |path: PathBuf| path.display().to_string();
+    let mut argv = vec![path_string(artifacts.binary("nova-agent")), "run".into(), "--node".into(), "node-1".into()];
     for (option, path) in [
         ("--placements", run_dir.join("node/placements.yaml")),
         ("--control-socket", control.join("novalet.sock")),
         ("--guest-root", run_dir.join("pods")),
         ("--run-dir", run_dir.join("novalet")),
-        ("--guest-bin-dir", stage.bins.clone()),
+        ("--guest-bin-dir", artifacts.bins.clone()),
         ("--hide", run_dir.to_owned()),
-        ("--syscalls", syscalls.config()),
+        ("--syscalls", syscalls.config_path()),
     ] {
-        argv.extend([option.into(), text(path)]);
+        argv.extend([option.into(), path_string(path)]);
     }
     // The lab reaches into the guests of its own apps over vsock, which no app under control may use.
     argv.extend(["--syscalls-optional".into(), "--guests".into(), kind.name().into()]);
-    argv.extend(setup.keeps_guests.then(|| "--keep".to_owned()));
-    let slots = 0..setup.programs.len();
+    argv.extend(options.keep_guests.then(|| "--keep".to_owned()));
+    let slots = 0..options.programs.len();
     argv.extend(slots.flat_map(|slot| ["--host-port".to_owned(), (HOST_PORT + slot).to_string()]));
     if kind == GuestKind::Microvm {
         let uid = SUPERVISOR_UID.to_string();
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
-        argv.extend(["--vmm-users".into(), VMM_USERS.into()]);
+        argv.extend(["--vmm-users".into(), VMM_UID_RANGE.into()]);
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
-        argv.extend(["--qemu".into(), text(tool(&stage.qemu)?), "--modules".into(), text(tool(&stage.modules)?)]);
+        argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?), "--modules".into(), path_string(tool(&artifacts.modules)?)]);
         // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
-        for (name, path) in [("kernel", &stage.kernel), ("vhost-device-vsock", &stage.vhost_device_vsock)] {
+        for (name, path) in [("kernel", &artifacts.kernel), ("vhost-device-vsock", &artifacts.vhost_device_vsock)] {
             std::fs::copy(tool(path)?, run_dir.join(name))?;
-            argv.extend([format!("--{name}"), text(run_dir.join(name))]);
+            argv.extend([format!("--{name}"), path_string(run_dir.join(name))]);
         }
         // As images have them for the sockets of their programs.
-        let folder = format!("{}=/run/of-image/file", run_dir.join("node/placements.yaml").display());
-        let files = web::image_files()?.into_iter().chain([folder]);
+        let extra_file = format!("{}=/run/of-image/file", run_dir.join("node/placements.yaml").display());
+        let files = web::image_files()?.into_iter().chain([extra_file]);
         argv.extend(files.flat_map(|file| ["--extra-file".to_owned(), file]));
     }
     argv.extend(net.agent_options.iter().cloned());
     step("nova-agent: control socket, guests starting", || {
-        Agent::start(argv, control.join("novalet.sock"), net.agent, run_dir.join("logs"))
+        NodeAgent::start(argv, control.join("novalet.sock"), net.agent, run_dir.join("logs"))
     })
 }
 
@@ -459,13 +459,13 @@ fn run_as(kind: GuestKind) -> Option<u32> {
 }
 
 fn start_spire(
-    stage: &Stage,
+    artifacts: &Artifacts,
     kind: GuestKind,
     net: &Network,
     run_dir: &Path,
-    logs: &Path,
+    log_dir: &Path,
 ) -> anyhow::Result<Identities> {
     let programs =
-        stage.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask demo --spire`")?;
-    Spire::start(programs, net.node, run_dir, logs, run_as(kind)).map(Identities::Spire)
+        artifacts.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask demo --spire`")?;
+    Spire::start(programs, net.node, run_dir, log_dir, run_as(kind)).map(Identities::Spire)
 }

@@ -80,27 +80,27 @@ impl Ca {
 }
 
 /// A pipe that holds `secret`, to be inherited by the next process only: drop it after the start.
-pub struct Handover {
-    end: OwnedFd,
+pub struct SecretPipe {
+    read_end: OwnedFd,
 }
 
-impl Handover {
+impl SecretPipe {
     /// Makes the pipe. The secret is smaller than a pipe's buffer, so nobody has to write it later.
     ///
     /// # Errors
     /// When the pipe cannot be made.
     pub fn new(secret: &str) -> anyhow::Result<Self> {
-        let (end, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).context("pipe")?;
-        std::fs::File::from(write).write_all(secret.as_bytes())?;
+        let (read_end, write_end) = nix::unistd::pipe2(OFlag::O_CLOEXEC).context("pipe")?;
+        std::fs::File::from(write_end).write_all(secret.as_bytes())?;
         // Only now, and only this end: a process that another thread starts meanwhile would hold the other one open, and who reads the
         // secret would wait for its end. The next child inherits it under the same number.
-        fcntl(&end, FcntlArg::F_SETFD(FdFlag::empty())).context("pipe")?;
-        Ok(Self { end })
+        fcntl(&read_end, FcntlArg::F_SETFD(FdFlag::empty())).context("pipe")?;
+        Ok(Self { read_end })
     }
 
     /// The number under which the child has it.
     #[must_use]
-    pub fn number(&self) -> i32 {
-        self.end.as_raw_fd()
+    pub fn fd(&self) -> i32 {
+        self.read_end.as_raw_fd()
     }
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::files::{self, RULES, WEB, X};
-use super::guest::Curl;
-use super::node::Node;
+use super::guest::CurlResponse;
+use super::node::LabNode;
 use super::{wait_for, web};
 
-const PROMPT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The last calls of an answer, which every recording must have.
-const LAST_CALLS: [&str; 2] = ["sendto", "shutdown"];
+const FINAL_SYSCALLS: [&str; 2] = ["sendto", "shutdown"];
 
 /// From the log to a signed profile: one person proposes, two approve, the release key signs.
-const MAKE_PROFILE: &str = "
+const BUILD_PROFILE_SCRIPT: &str = "
 nova-policy keygen --output olga.pem --public owners.json --key-id olga
 nova-policy keygen --output sven.pem --public security.json --key-id sven
 nova-policy profile propose --log syscalls.jsonl --workload web --output web.json
@@ -29,11 +29,11 @@ nova-policy profile sign web.json --approval by-owner.json --approval by-securit
 ///
 /// # Errors
 /// When it does not refuse it.
-pub fn place(node: &Node) -> anyhow::Result<String> {
-    let placements = files::placements(node.kind, node.identities.trust_domain()) + &web::placement()?;
-    fs::write(node.run.join("node/placements.yaml"), placements)?;
-    node.publish(&format!("{RULES}{}", web::RULE))?;
-    wait_for("the node agent's word about web", PROMPT, || {
+pub fn place_without_profile(node: &LabNode) -> anyhow::Result<String> {
+    let placements = files::placements_yaml(node.kind, node.identities.trust_domain()) + &web::placement()?;
+    fs::write(node.run_dir.join("node/placements.yaml"), placements)?;
+    node.publish_rules(&format!("{RULES}{}", web::RULE))?;
+    wait_for("the node agent's word about web", WAIT_TIMEOUT, || {
         let pod = node.pod(WEB.pod)?;
         match (pod["phase"].as_str(), pod["reason"].as_str()) {
             (Some("failed"), Some(reason)) => Ok(reason.to_owned()),
@@ -46,31 +46,31 @@ pub fn place(node: &Node) -> anyhow::Result<String> {
 ///
 /// # Errors
 /// When it does not.
-pub fn record(node: &mut Node) -> anyhow::Result<()> {
-    node.syscalls.run(true)?;
-    start(node)
+pub fn record(node: &mut LabNode) -> anyhow::Result<()> {
+    node.syscalls.start(true)?;
+    restart_app(node)
 }
 
 /// Makes a profile of what was recorded, and starts the app under it on a node that records no more.
 ///
 /// # Errors
 /// When a step fails, with what it printed.
-pub fn enforce(node: &mut Node) -> anyhow::Result<()> {
-    wait_for("the recording", PROMPT, || {
-        let lines = node.syscalls.audit()?;
-        let missing = LAST_CALLS.iter().find(|call| !lines.iter().any(|line| line["call"] == **call));
-        missing.map_or(Ok(()), |call| bail!("no {call} yet"))
+pub fn enforce(node: &mut LabNode) -> anyhow::Result<()> {
+    wait_for("the recording", WAIT_TIMEOUT, || {
+        let records = node.syscalls.audit_records()?;
+        let missing = FINAL_SYSCALLS.iter().find(|syscall| !records.iter().any(|entry| entry["call"] == **syscall));
+        missing.map_or(Ok(()), |syscall| bail!("no {syscall} yet"))
     })?;
-    node.syscalls.shell(MAKE_PROFILE)?;
-    node.syscalls.run(false)?;
-    start(node)
+    node.syscalls.shell(BUILD_PROFILE_SCRIPT)?;
+    node.syscalls.start(false)?;
+    restart_app(node)
 }
 
 /// What x gets of it: its answer to `code`, or the list of its files.
 ///
 /// # Errors
 /// When x's guest cannot be reached.
-pub fn ask(node: &Node, code: Option<&str>) -> anyhow::Result<Curl> {
+pub fn request(node: &LabNode, code: Option<&str>) -> anyhow::Result<CurlResponse> {
     let url = format!("http://{}/", WEB.host());
     match code {
         Some(code) => node.guest(X).curl(&["--data-binary", code, url.as_str()]),
@@ -78,7 +78,7 @@ pub fn ask(node: &Node, code: Option<&str>) -> anyhow::Result<Curl> {
     }
 }
 
-fn start(node: &mut Node) -> anyhow::Result<()> {
-    node.novalet(&["restart", WEB.pod])?;
-    node.wait_until_these_serve(&[WEB])
+fn restart_app(node: &mut LabNode) -> anyhow::Result<()> {
+    node.agent_cli(&["restart", WEB.pod])?;
+    node.wait_for_workloads(&[WEB])
 }

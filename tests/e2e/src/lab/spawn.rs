@@ -56,22 +56,22 @@ pub fn enter(args: &Args) -> anyhow::Result<()> {
 
 /// A process that should still run has ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ProcessExitedError {
     name: String,
     status: ExitStatus,
-    last_words: String,
+    log_tail: String,
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for ProcessExitedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ended with {}:\n{}", self.name, self.status, self.last_words)
+        write!(f, "{} ended with {}:\n{}", self.name, self.status, self.log_tail)
     }
 }
 
-impl std::error::Error for Ended {}
+impl std::error::Error for ProcessExitedError {}
 
 /// A running process of the lab.
-pub struct Proc {
+pub struct LabProcess {
     name: String,
     child: Child,
     log: PathBuf,
@@ -79,52 +79,52 @@ pub struct Proc {
 
 /// A network namespace: the process that holds it.
 #[derive(Debug, Clone, Copy)]
-pub struct Net(pub u32);
+pub struct NetNs(pub u32);
 
 /// A command that runs in `net`.
-pub fn command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(net: Net, argv: I) -> anyhow::Result<Command> {
+pub fn command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(net: NetNs, argv: I) -> anyhow::Result<Command> {
     enter_command(&["--net", &net.0.to_string()], argv)
 }
 
-fn enter_command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(how: &[&str], argv: I) -> anyhow::Result<Command> {
+fn enter_command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(enter_args: &[&str], argv: I) -> anyhow::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("enter").args(["--parent", &std::process::id().to_string()]).args(how).arg("--").args(argv);
+    command.arg("enter").args(["--parent", &std::process::id().to_string()]).args(enter_args).arg("--").args(argv);
     command.stdin(Stdio::null());
     Ok(command)
 }
 
-impl Proc {
+impl LabProcess {
     /// Starts `argv` in `net`, with stdout and stderr going to `<logs>/<name>.log`.
     ///
     /// # Errors
     /// When it cannot be started.
     pub fn start<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(
         name: &str,
-        net: Net,
-        logs: &Path,
+        net: NetNs,
+        log_dir: &Path,
         argv: I,
     ) -> anyhow::Result<Self> {
-        Self::spawn(name, logs, command(net, argv)?)
+        Self::spawn(name, log_dir, command(net, argv)?)
     }
 
     /// As [`Proc::start`], in the network namespace that we are in ourselves.
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn start_here<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(
+    pub fn start_in_current_netns<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(
         name: &str,
-        logs: &Path,
+        log_dir: &Path,
         argv: I,
     ) -> anyhow::Result<Self> {
-        Self::spawn(name, logs, enter_command(&[], argv)?)
+        Self::spawn(name, log_dir, enter_command(&[], argv)?)
     }
 
-    fn spawn(name: &str, logs: &Path, mut command: Command) -> anyhow::Result<Self> {
-        let log = logs.join(format!("{name}.log"));
+    fn spawn(name: &str, log_dir: &Path, mut command: Command) -> anyhow::Result<Self> {
+        let log = log_dir.join(format!("{name}.log"));
         // One that is started again goes on in the same file: what a killed one said last is still there.
         let file = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
         command.stdout(file.try_clone()?).stderr(file);
-        let child = start_for_good(command).with_context(|| name.to_owned())?;
+        let child = spawn_from_persistent_thread(command).with_context(|| name.to_owned())?;
         Ok(Self { name: name.to_owned(), child, log })
     }
 
@@ -132,16 +132,16 @@ impl Proc {
     ///
     /// # Errors
     /// When the kernel refuses.
-    pub fn hold_net(name: &str, logs: &Path) -> anyhow::Result<(Self, Net)> {
+    pub fn create_netns(name: &str, log_dir: &Path) -> anyhow::Result<(Self, NetNs)> {
         let mut holder =
-            Self::spawn(&format!("net-{name}"), logs, enter_command(&["--new-net"], ["sleep", "infinity"])?)?;
-        let net = Net(holder.child.id());
-        let ours = std::fs::read_link("/proc/self/ns/net")?;
+            Self::spawn(&format!("net-{name}"), log_dir, enter_command(&["--new-net"], ["sleep", "infinity"])?)?;
+        let net = NetNs(holder.child.id());
+        let own_netns = std::fs::read_link("/proc/self/ns/net")?;
         wait_for(&format!("network namespace {name}"), Duration::from_secs(60), || {
-            holder.check()?;
-            let exec = std::fs::read_to_string(format!("/proc/{}/comm", net.0))?;
-            let made = std::fs::read_link(format!("/proc/{}/ns/net", net.0))? != ours && exec.trim() == "sleep";
-            if made { Ok(()) } else { bail!("not there yet") }
+            holder.check_alive()?;
+            let comm = std::fs::read_to_string(format!("/proc/{}/comm", net.0))?;
+            let is_ready = std::fs::read_link(format!("/proc/{}/ns/net", net.0))? != own_netns && comm.trim() == "sleep";
+            if is_ready { Ok(()) } else { bail!("not there yet") }
         })?;
         Ok((holder, net))
     }
@@ -162,37 +162,37 @@ impl Proc {
     ///
     /// # Errors
     /// With its last words.
-    pub fn check(&mut self) -> anyhow::Result<()> {
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
-            Some(status) => Err(self.ended(status).into()),
+            Some(status) => Err(self.exited_error(status).into()),
         }
     }
 
-    fn ended(&self, status: ExitStatus) -> Ended {
-        Ended { name: self.name.clone(), status, last_words: self.log_tail() }
+    fn exited_error(&self, status: ExitStatus) -> ProcessExitedError {
+        ProcessExitedError { name: self.name.clone(), status, log_tail: self.log_tail() }
     }
 
     /// Asks it to end, and kills it when it does not within `limit`.
     ///
     /// # Errors
     /// When it had ended by itself, or something else ends it: with its last words.
-    pub fn stop(mut self, limit: Duration) -> anyhow::Result<()> {
-        self.check()?;
+    pub fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
+        self.check_alive()?;
         let _ = kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM);
         let start = Instant::now();
-        while start.elapsed() < limit {
+        while start.elapsed() < timeout {
             if let Some(status) = self.child.try_wait()? {
-                let is_ours = status.signal().is_none_or(|signal| signal == Signal::SIGTERM as i32);
-                return if is_ours { Ok(()) } else { Err(self.ended(status).into()) };
+                let is_expected = status.signal().is_none_or(|signal| signal == Signal::SIGTERM as i32);
+                return if is_expected { Ok(()) } else { Err(self.exited_error(status).into()) };
             }
-            std::thread::sleep(super::POLL);
+            std::thread::sleep(super::POLL_INTERVAL);
         }
         Ok(())
     }
 }
 
-impl Drop for Proc {
+impl Drop for LabProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -208,20 +208,20 @@ pub(super) fn log_tail(log: &Path) -> String {
 }
 
 /// What must not outlive us ends with the thread that started it, whoever else is left of us. So all are started by one that never ends.
-fn start_for_good(command: Command) -> anyhow::Result<Child> {
-    type Order = (Command, Sender<std::io::Result<Child>>);
-    static STARTER: LazyLock<Sender<Order>> = LazyLock::new(|| {
-        let (orders, incoming) = channel::<Order>();
+fn spawn_from_persistent_thread(command: Command) -> anyhow::Result<Child> {
+    type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
+    static SPAWNER: LazyLock<Sender<SpawnRequest>> = LazyLock::new(|| {
+        let (requests, incoming) = channel::<SpawnRequest>();
         std::thread::spawn(move || {
-            for (mut command, answer) in incoming {
+            for (mut command, reply) in incoming {
                 // Who ordered it waits for the answer.
-                let _ = answer.send(command.spawn());
+                let _ = reply.send(command.spawn());
             }
         });
-        orders
+        requests
     });
-    let (answer, started) = channel();
-    STARTER.send((command, answer)).ok().context("the thread that starts processes has ended")?;
+    let (reply, started) = channel();
+    SPAWNER.send((command, reply)).ok().context("the thread that starts processes has ended")?;
     Ok(started.recv()??)
 }
 

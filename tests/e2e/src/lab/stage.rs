@@ -27,7 +27,7 @@ impl GuestKind {
 
 /// The binaries and tools of one run.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Stage {
+pub struct Artifacts {
     /// Folder of our binaries, for the host and for guests.
     #[serde(skip)]
     pub bins: PathBuf,
@@ -46,19 +46,19 @@ pub struct Stage {
     /// The supervisor of the latest release, if there is one.
     pub previous: Option<PathBuf>,
     /// What a Kubernetes node is made of, if it is there.
-    pub kubernetes: Option<NodeTools>,
+    pub kubernetes: Option<KubernetesTools>,
 }
 
 /// What a Kubernetes node is made of.
 #[derive(Debug, Clone, Deserialize)]
-pub struct NodeTools {
+pub struct KubernetesTools {
     /// Folder of kubelet and kube-apiserver.
     pub programs: PathBuf,
     /// The Debian packages that a node needs, unpacked.
     pub packages: PathBuf,
 }
 
-impl Stage {
+impl Artifacts {
     /// Reads `NOVA_STAGE`. Without it only our own binaries are available, which is enough for process guests.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl Stage {
 
     /// One of our binaries.
     #[must_use]
-    pub fn host(&self, name: &str) -> PathBuf {
+    pub fn binary(&self, name: &str) -> PathBuf {
         self.bins.join(name)
     }
 }

@@ -13,7 +13,7 @@ use super::pki::Ca;
 /// The trust domain of these workloads.
 pub const TRUST_DOMAIN: &str = "lab.test";
 /// What follows the certificates in the text of an identity.
-const KEY: &str = "-----BEGIN PRIVATE KEY-----";
+const KEY_PEM_HEADER: &str = "-----BEGIN PRIVATE KEY-----";
 
 /// The folder that supervisors follow, and who issues what is in it.
 pub struct SvidFiles {
@@ -27,11 +27,11 @@ impl SvidFiles {
     ///
     /// # Errors
     /// When a file cannot be written.
-    pub fn make(dir: PathBuf) -> anyhow::Result<Self> {
+    pub fn create(dir: PathBuf) -> anyhow::Result<Self> {
         fs::create_dir(&dir)?;
         let issuers = [new_issuer()?, new_issuer()?];
-        put_roots(&dir, &issuers)?;
-        put_svids(&dir, &issuers[0])?;
+        write_bundle(&dir, &issuers)?;
+        write_svids(&dir, &issuers[0])?;
         Ok(Self { dir, issuers: Mutex::new(issuers) })
     }
 
@@ -44,8 +44,8 @@ impl SvidFiles {
         issuers.swap(0, 1);
         issuers[1] = new_issuer()?;
         // Supervisors trust the new issuer already.
-        put_svids(&self.dir, &issuers[0])?;
-        put_roots(&self.dir, &issuers)
+        write_svids(&self.dir, &issuers[0])?;
+        write_bundle(&self.dir, &issuers)
     }
 
     /// Chain and key of a further SVID of a workload.
@@ -64,7 +64,7 @@ impl SvidFiles {
 
     /// The file that says whom to trust.
     #[must_use]
-    pub fn roots(&self) -> PathBuf {
+    pub fn bundle_path(&self) -> PathBuf {
         self.dir.join("bundle.pem")
     }
 
@@ -75,32 +75,32 @@ impl SvidFiles {
 
 /// No two have the same name.
 fn new_issuer() -> anyhow::Result<Ca> {
-    static MADE: AtomicU32 = AtomicU32::new(1);
-    let number = MADE.fetch_add(1, Ordering::Relaxed);
+    static NEXT_CA_NUMBER: AtomicU32 = AtomicU32::new(1);
+    let number = NEXT_CA_NUMBER.fetch_add(1, Ordering::Relaxed);
     Ca::new(&format!("lab SVID CA {number}"), Some(&format!("spiffe://{TRUST_DOMAIN}")))
 }
 
 fn issue(ca: &Ca, workload: Workload) -> anyhow::Result<String> {
-    ca.leaf(Some(&format!("spiffe://{TRUST_DOMAIN}{}", workload.path())), Some(&workload.host()))
+    ca.leaf(Some(&format!("spiffe://{TRUST_DOMAIN}{}", workload.spiffe_path())), Some(&workload.host()))
 }
 
-fn put_svids(dir: &Path, ca: &Ca) -> anyhow::Result<()> {
+fn write_svids(dir: &Path, ca: &Ca) -> anyhow::Result<()> {
     for workload in WORKLOADS {
         let identity = issue(ca, workload)?;
-        let (chain, key) = identity.split_at(identity.find(KEY).context("an identity without a key")?);
-        put(dir, &format!("{}.t.key", workload.id), key)?;
-        put(dir, &format!("{}.t.crt", workload.id), chain)?;
+        let (chain, key) = identity.split_at(identity.find(KEY_PEM_HEADER).context("an identity without a key")?);
+        write_atomically(dir, &format!("{}.t.key", workload.id), key)?;
+        write_atomically(dir, &format!("{}.t.crt", workload.id), chain)?;
     }
     Ok(())
 }
 
-fn put_roots(dir: &Path, issuers: &[Ca; 2]) -> anyhow::Result<()> {
-    put(dir, "bundle.pem", &issuers.each_ref().map(Ca::certificate).concat())
+fn write_bundle(dir: &Path, issuers: &[Ca; 2]) -> anyhow::Result<()> {
+    write_atomically(dir, "bundle.pem", &issuers.each_ref().map(Ca::certificate).concat())
 }
 
 /// In one step: who follows the folder finds whole files.
-fn put(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    files::write_secret(&new, text)?;
-    Ok(fs::rename(new, dir.join(name))?)
+fn write_atomically(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
+    let temp = dir.join(format!("{name}.new"));
+    files::write_secret(&temp, text)?;
+    Ok(fs::rename(temp, dir.join(name))?)
 }

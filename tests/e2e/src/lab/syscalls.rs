@@ -9,23 +9,23 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::spawn::{Net, Proc, run};
+use super::spawn::{NetNs, LabProcess, run};
 use super::{files, wait_for};
 
-const PROMPT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The supervisor and its files.
-pub struct Syscalls {
+pub struct SyscallSupervisor {
     /// Its folder: configuration, profiles, log.
     pub dir: PathBuf,
     bins: PathBuf,
-    logs: PathBuf,
-    net: Net,
+    log_dir: PathBuf,
+    net: NetNs,
     run_as: Option<(u32, u32)>,
-    running: Option<Proc>,
+    process: Option<LabProcess>,
 }
 
-impl Syscalls {
+impl SyscallSupervisor {
     /// Writes its configuration; it does not run yet, since the node agent makes its endpoints file. `run_as` is its user, in the group of
     /// the pods' folders.
     ///
@@ -33,9 +33,9 @@ impl Syscalls {
     /// When a file cannot be written.
     pub fn prepare(
         bins: &Path,
-        net: Net,
+        net: NetNs,
         run_dir: &Path,
-        logs: &Path,
+        log_dir: &Path,
         run_as: Option<(u32, u32)>,
     ) -> anyhow::Result<Self> {
         let dir = run_dir.join("syscalls");
@@ -44,14 +44,14 @@ impl Syscalls {
         if let Some((uid, gid)) = run_as {
             chown(&dir, Some(uid), Some(gid))?;
         }
-        let syscalls = Self { dir, bins: bins.to_owned(), logs: logs.to_owned(), net, run_as, running: None };
-        syscalls.configure(false)?;
+        let syscalls = Self { dir, bins: bins.to_owned(), log_dir: log_dir.to_owned(), net, run_as, process: None };
+        syscalls.write_config(false)?;
         Ok(syscalls)
     }
 
     /// What the node agent is told: `syscalls.toml`.
     #[must_use]
-    pub fn config(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         self.dir.join("syscalls.toml")
     }
 
@@ -59,15 +59,15 @@ impl Syscalls {
     ///
     /// # Errors
     /// When it does not come up, with what it said.
-    pub fn run(&mut self, records: bool) -> anyhow::Result<()> {
-        if let Some(running) = self.running.take() {
-            running.stop(PROMPT)?;
+    pub fn start(&mut self, recording: bool) -> anyhow::Result<()> {
+        if let Some(process) = self.process.take() {
+            process.stop(WAIT_TIMEOUT)?;
         }
-        self.configure(records)?;
-        let argv = [self.bins.join("nova-syscall-supervisor"), "run".into(), "--config".into(), self.config()];
-        let mut running = Proc::start("syscall-supervisor", self.net, &self.logs, argv)?;
-        wait_for("the syscall supervisor", PROMPT, || running.check().and_then(|()| self.ask("ready").map(drop)))?;
-        self.running = Some(running);
+        self.write_config(recording)?;
+        let argv = [self.bins.join("nova-syscall-supervisor"), "run".into(), "--config".into(), self.config_path()];
+        let mut process = LabProcess::start("syscall-supervisor", self.net, &self.log_dir, argv)?;
+        wait_for("the syscall supervisor", WAIT_TIMEOUT, || process.check_alive().and_then(|()| self.admin_query("ready").map(drop)))?;
+        self.process = Some(process);
         Ok(())
     }
 
@@ -75,31 +75,31 @@ impl Syscalls {
     ///
     /// # Errors
     /// With its last words.
-    pub fn check(&mut self) -> anyhow::Result<()> {
-        self.running.as_mut().map_or(Ok(()), Proc::check)
+    pub fn check_alive(&mut self) -> anyhow::Result<()> {
+        self.process.as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
     /// What it said last.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        self.running.as_ref().map(Proc::log_tail).unwrap_or_default()
+        self.process.as_ref().map(LabProcess::log_tail).unwrap_or_default()
     }
 
     /// Lines of its audit log so far.
     ///
     /// # Errors
     /// When it cannot be read.
-    pub fn audit(&self) -> anyhow::Result<Vec<Value>> {
-        files::json_lines(&self.dir.join("syscalls.jsonl"))
+    pub fn audit_records(&self) -> anyhow::Result<Vec<Value>> {
+        files::read_json_lines(&self.dir.join("syscalls.jsonl"))
     }
 
     /// An operator's question, answered as JSON.
     ///
     /// # Errors
     /// When it does not answer, or the answer is no.
-    pub fn ask(&self, question: &str) -> anyhow::Result<Value> {
+    pub fn admin_query(&self, subcommand: &str) -> anyhow::Result<Value> {
         let mut command = Command::new(self.bins.join("nova-syscall-supervisor"));
-        command.args([question, "--json", "--socket"]).arg(self.dir.join("syscalls.sock"));
+        command.args([subcommand, "--json", "--socket"]).arg(self.dir.join("syscalls.sock"));
         Ok(serde_json::from_slice(&run(&mut command)?.stdout)?)
     }
 
@@ -107,11 +107,11 @@ impl Syscalls {
     ///
     /// # Errors
     /// When it fails, with what it printed.
-    pub fn shell(&self, line: &str) -> anyhow::Result<String> {
+    pub fn shell(&self, script: &str) -> anyhow::Result<String> {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
-        command.args(["-ec", line]).current_dir(&self.dir).env("PATH", format!("{}:{path}", self.bins.display()));
-        let output = run(&mut command).with_context(|| line.to_owned())?;
+        command.args(["-ec", script]).current_dir(&self.dir).env("PATH", format!("{}:{path}", self.bins.display()));
+        let output = run(&mut command).with_context(|| script.to_owned())?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -120,19 +120,19 @@ impl Syscalls {
     /// # Errors
     /// As [`Proc::stop`].
     pub fn stop(self) -> anyhow::Result<()> {
-        self.running.map_or(Ok(()), |running| running.stop(PROMPT))
+        self.process.map_or(Ok(()), |process| process.stop(WAIT_TIMEOUT))
     }
 
-    fn configure(&self, records: bool) -> anyhow::Result<()> {
+    fn write_config(&self, recording: bool) -> anyhow::Result<()> {
         let run_as = self.run_as.map(|(uid, gid)| format!("uid = {uid}\ngid = {gid}\n")).unwrap_or_default();
         let text = format!(
-            "[node]\nid = \"node-1\"\nmode = \"dev\"\nrecord = {records}\n{run_as}\n\
+            "[node]\nid = \"node-1\"\nmode = \"dev\"\nrecord = {recording}\n{run_as}\n\
              [endpoints]\nfile = \"endpoints.yaml\"\n\n\
              [profiles]\ndir = \"profiles\"\nkeys = \"../node/keys.json\"\n\n\
              [guests]\nroot = \"../pods\"\n\n\
              [audit]\nfile = \"syscalls.jsonl\"\n\n\
              [admin]\nsocket = \"syscalls.sock\"\n"
         );
-        fs::write(self.config(), text).context("the configuration of the syscall supervisor")
+        fs::write(self.config_path(), text).context("the configuration of the syscall supervisor")
     }
 }

@@ -7,8 +7,8 @@ use anyhow::bail;
 use serde_json::Value;
 
 use super::files::{WEB, WORKLOADS};
-use super::net::{DNS, Network, STRIPE, TCP_FIRST};
-use super::spawn::{Proc, command, run};
+use super::net::{DNS_IP, Network, STRIPE_IP, TCP_FIRST_IP};
+use super::spawn::{LabProcess, command, run};
 use super::{files, wait_for};
 
 /// Port of the server that speaks first.
@@ -19,30 +19,30 @@ pub const TCP_FIRST_HOST: &str = "db.example.net";
 pub const STRIPE_HOST: &str = "api.stripe.com";
 
 /// The servers, alive as long as this value.
-pub struct World {
-    records: PathBuf,
-    _servers: Vec<Proc>,
+pub struct ExternalServers {
+    records_dir: PathBuf,
+    _servers: Vec<LabProcess>,
 }
 
-impl World {
+impl ExternalServers {
     /// Starts them and waits until they listen. `stripe` is certificate and key of the stub.
     ///
     /// # Errors
     /// When one does not start.
-    pub fn start(net: &Network, stripe: &str, run_dir: &Path, logs: &Path) -> anyhow::Result<Self> {
-        let records = run_dir.join("world");
-        std::fs::create_dir(&records)?;
-        let identity = records.join("stripe.pem");
-        files::write_secret(&identity, stripe)?;
-        let me = std::env::current_exe()?.display().to_string();
-        let file = |name: &str| records.join(name).display().to_string();
-        let dns_listen = format!("{DNS}:53");
-        let stripe_record = format!("{STRIPE_HOST}={STRIPE}");
-        let tcp_record = format!("{TCP_FIRST_HOST}={TCP_FIRST}");
-        let (stripe_listen, tcp_listen) = (format!("{STRIPE}:443"), format!("{TCP_FIRST}:{TCP_FIRST_PORT}"));
+    pub fn start(net: &Network, stripe_identity: &str, run_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
+        let records_dir = run_dir.join("world");
+        std::fs::create_dir(&records_dir)?;
+        let identity = records_dir.join("stripe.pem");
+        files::write_secret(&identity, stripe_identity)?;
+        let current_exe = std::env::current_exe()?.display().to_string();
+        let file = |name: &str| records_dir.join(name).display().to_string();
+        let dns_listen = format!("{DNS_IP}:53");
+        let stripe_record = format!("{STRIPE_HOST}={STRIPE_IP}");
+        let tcp_record = format!("{TCP_FIRST_HOST}={TCP_FIRST_IP}");
+        let (stripe_listen, tcp_listen) = (format!("{STRIPE_IP}:443"), format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"));
         let (identity, stripe_file) = (identity.display().to_string(), file("stripe"));
         let start = |name: &str, arguments: &[&str]| {
-            Proc::start(name, net.world, logs, [me.as_str()].into_iter().chain(arguments.iter().copied()))
+            LabProcess::start(name, net.world, log_dir, [current_exe.as_str()].into_iter().chain(arguments.iter().copied()))
         };
         let mut zone = vec![stripe_record, tcp_record];
         // As the resolver of a VPC knows them: no supervisor invents an address.
@@ -68,7 +68,7 @@ impl World {
             )?,
             start("tcp-first", &["tcp-first", "--listen", &tcp_listen, "--records", &file("tcp-first")])?,
         ];
-        let listening = [(53, DNS), (443, STRIPE), (TCP_FIRST_PORT, TCP_FIRST)];
+        let listening = [(53, DNS_IP), (443, STRIPE_IP), (TCP_FIRST_PORT, TCP_FIRST_IP)];
         wait_for("the world's servers", Duration::from_secs(60), || {
             let sockets = run(&mut command(net.world, ["cat", "/proc/net/tcp"])?)?;
             let sockets = String::from_utf8_lossy(&sockets.stdout).into_owned();
@@ -77,7 +77,7 @@ impl World {
                 None => Ok(()),
             }
         })?;
-        Ok(Self { records, _servers: servers })
+        Ok(Self { records_dir, _servers: servers })
     }
 
     /// What `dns`, `stripe` or `tcp-first` saw so far.
@@ -85,6 +85,6 @@ impl World {
     /// # Errors
     /// When its file cannot be read.
     pub fn records(&self, server: &str) -> anyhow::Result<Vec<Value>> {
-        files::json_lines(&self.records.join(server))
+        files::read_json_lines(&self.records_dir.join(server))
     }
 }

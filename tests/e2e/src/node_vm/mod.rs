@@ -17,16 +17,16 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use node::Node;
+use node::VmNode;
 
 /// Word on the kernel's command line without which nothing is done: AF_VSOCK of a real machine is not ours to open.
-pub const PERMISSION: &str = "nova.node_vm";
+pub const CMDLINE_FLAG: &str = "nova.node_vm";
 /// Where the machine's image has our programs.
-pub const PROGRAMS: &str = "/nova";
+pub const BIN_DIR: &str = "/nova";
 /// Where it has those of guests.
-pub const GUEST_PROGRAMS: &str = "/nova/guest";
+pub const GUEST_BIN_DIR: &str = "/nova/guest";
 /// Where it has placements, configuration and policy.
-pub const FILES: &str = "/nova/node";
+pub const CONFIG_DIR: &str = "/nova/node";
 
 /// Name of the file there with certificate and key of the stub of api.stripe.com.
 pub const STRIPE_IDENTITY: &str = "stripe.pem";
@@ -41,7 +41,7 @@ pub struct Args {
 
 /// What a check showed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Check {
+pub struct CheckResult {
     /// Its name.
     pub check: String,
     /// Whether it holds.
@@ -54,8 +54,8 @@ pub struct Check {
 
 /// The names of all checks, in their order.
 #[must_use]
-pub fn names() -> Vec<String> {
-    checks::ALL.iter().map(|(name, _)| (*name).to_owned()).collect()
+pub fn check_names() -> Vec<String> {
+    checks::CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }
 
 /// Plays all checks. The first that fails ends it: those after it need what it has shown.
@@ -64,19 +64,19 @@ pub fn names() -> Vec<String> {
 /// When this is no machine of ours, or the node does not start.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
-    if !command_line.split_whitespace().any(|word| word == PERMISSION) {
+    if !command_line.split_whitespace().any(|word| word == CMDLINE_FLAG) {
         bail!("this runs only in the virtual machine that `cargo xtask test --all` boots");
     }
-    let mut node = Node::start(&args.run)?;
-    for (name, play) in checks::ALL {
+    let mut node = VmNode::start(&args.run)?;
+    for (name, run_check) in checks::CHECKS {
         let start = Instant::now();
-        let outcome = play(&mut node);
+        let outcome = run_check(&mut node);
         let ok = outcome.is_ok();
         let detail = outcome.unwrap_or_else(|error| format!("{error:#}"));
-        let check = Check { check: name.to_owned(), ok, detail, seconds: start.elapsed().as_secs_f64() };
+        let check = CheckResult { check: name.to_owned(), ok, detail, seconds: start.elapsed().as_secs_f64() };
         println!("{}", serde_json::to_string(&check)?);
         if !ok {
-            println!("{}", node.last_words());
+            println!("{}", node.log_tails());
             break;
         }
     }

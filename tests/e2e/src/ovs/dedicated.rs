@@ -5,27 +5,27 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::ports::stays_in;
-use super::{PROMPT, Stand};
+use super::ports::check_source_is_blocked;
+use super::{SHORT_TIMEOUT, OvsFixture};
 use crate::lab::files::{B, RULE_X_TO_B, RULES, X};
 use crate::lab::net::ip;
-use crate::lab::spawn::{Net, command, run};
+use crate::lab::spawn::{NetNs, command, run};
 use crate::lab::wait_for;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
 /// For a drain, the end of a supervisor and the start of a guest, on a busy machine.
-const MOVE: Duration = Duration::from_secs(120);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The port and the namespace of the first dedicated supervisor, by its address.
-const FIRST: &str = "nova-0a406382";
+const DEDICATED_PORT: &str = "nova-0a406382";
 /// In the cookies of its flows.
 const COOKIE: &str = "0x6e6f76610a406382";
 /// What a killed agent may leave.
-const HALF_MADE: &str = "nova-0a406383";
+const PARTIAL_NETNS: &str = "nova-0a406383";
 /// What a restart of the machine leaves.
-const DEAD: &str = "nova-0a406384";
+const STALE_PORT: &str = "nova-0a406384";
 /// Who may call b, and whom it may call.
-const RULES_OF_B: &str = r#"  - id: outside-to-b-raw
+const B_RULES: &str = r#"  - id: outside-to-b-raw
     tenant: t
     from: { cidr: 10.64.98.0/24 }
     to: { workload: b, port: raw }
@@ -35,70 +35,70 @@ const RULES_OF_B: &str = r#"  - id: outside-to-b-raw
     to: { external: db.example.net, port: 5432, addresses: [10.64.99.90/32] }
 "#;
 
-pub(super) fn own(stand: &mut Stand) -> anyhow::Result<()> {
-    stand.node.publish(&format!("{RULES}{RULE_X_TO_B}{RULES_OF_B}"))?;
+pub(super) fn isolates_dedicated_workload(fixture: &mut OvsFixture) -> anyhow::Result<()> {
+    fixture.node.publish_rules(&format!("{RULES}{RULE_X_TO_B}{B_RULES}"))?;
     let pod = format!("pod_uid: {}\n", B.pod);
-    stand.place(|text| text.replace(&pod, &format!("{pod}    isolation: dedicated\n")))?;
-    let own = settled(stand)?;
-    calls(stand)?;
-    has_all_alone(stand, own)?;
-    stays_in(stand, X.ip, own, FIRST)?;
-    come_back(stand)?;
+    fixture.edit_placements(|text| text.replace(&pod, &format!("{pod}    isolation: dedicated\n")))?;
+    let dedicated_net = wait_for_dedicated_supervisor(fixture)?;
+    check_connectivity(fixture)?;
+    check_netns_isolation(fixture, dedicated_net)?;
+    check_source_is_blocked(fixture, X.ip, dedicated_net, DEDICATED_PORT)?;
+    check_flows_restored(fixture)?;
 
     // While it made the network of another one.
-    stand.node.agent.kill();
-    ip(stand.node.net.agent, &format!("netns add {HALF_MADE}"))?;
-    stand.switch.add_dead_port(DEAD)?;
-    stand.node.agent.start_again()?;
-    ensure!(settled(stand)?.0 == own.0, "the next agent did not go on with the supervisor of b");
-    calls(stand).context("under the next agent")?;
-    let networks = said(stand.node.net.agent, &["ip", "netns"])?;
-    ensure!(networks.contains(FIRST) && !networks.contains(HALF_MADE), "the next agent has left {networks}");
-    let ports = stand.switch.ports()?;
-    ensure!(ports.contains(FIRST) && !ports.contains(DEAD), "the next agent has left {ports}");
+    fixture.node.agent.kill();
+    ip(fixture.node.net.agent, &format!("netns add {PARTIAL_NETNS}"))?;
+    fixture.switch.add_stale_port(STALE_PORT)?;
+    fixture.node.agent.restart()?;
+    ensure!(wait_for_dedicated_supervisor(fixture)?.0 == dedicated_net.0, "the next agent did not go on with the supervisor of b");
+    check_connectivity(fixture).context("under the next agent")?;
+    let networks = command_output(fixture.node.net.agent, &["ip", "netns"])?;
+    ensure!(networks.contains(DEDICATED_PORT) && !networks.contains(PARTIAL_NETNS), "the next agent has left {networks}");
+    let ports = fixture.switch.ports()?;
+    ensure!(ports.contains(DEDICATED_PORT) && !ports.contains(STALE_PORT), "the next agent has left {ports}");
 
-    stand.place(|text| text)?;
-    nothing_is_left(stand)?;
-    stand.node.wait_until_serving()
+    fixture.edit_placements(|text| text)?;
+    wait_for_cleanup(fixture)?;
+    fixture.node.wait_until_serving()
 }
 
 /// Waits until b serves behind a supervisor of its own; returns that one's network.
-fn settled(stand: &mut Stand) -> anyhow::Result<Net> {
-    let pid = wait_for("b has a supervisor of its own", MOVE, || {
-        let status: Value = serde_json::from_str(&stand.node.novalet(&["status", "--json"])?)?;
+fn wait_for_dedicated_supervisor(fixture: &mut OvsFixture) -> anyhow::Result<NetNs> {
+    let pid = wait_for("b has a supervisor of its own", MIGRATION_TIMEOUT, || {
+        let status: Value = serde_json::from_str(&fixture.node.agent_cli(&["status", "--json"])?)?;
         let supervisors = status["supervisors"].as_array().context("no supervisors")?;
-        let own = supervisors.iter().find(|own| own["dedicated"] == B.id).context("none of b")?;
-        own["pid"].as_u64().filter(|pid| *pid != 0).with_context(|| own.to_string())
+        let supervisor = supervisors.iter().find(|supervisor| supervisor["dedicated"] == B.id).context("none of b")?;
+        supervisor["pid"].as_u64().filter(|pid| *pid != 0).with_context(|| supervisor.to_string())
     })?;
-    stand.node.wait_until_these_serve(&[B])?;
-    Ok(Net(u32::try_from(pid)?))
+    fixture.node.wait_for_workloads(&[B])?;
+    Ok(NetNs(u32::try_from(pid)?))
 }
 
 /// b is called from outside and by a workload of the shared supervisor, and calls out.
-fn calls(stand: &Stand) -> anyhow::Result<()> {
-    let outcome = stand.call(B, &[Step::ReadUntil(GREETING.into()), Step::Shutdown, Step::ReadAll], PROMPT)?;
+fn check_connectivity(fixture: &OvsFixture) -> anyhow::Result<()> {
+    let outcome = fixture.connect_inbound(B, &[Step::ReadUntil(GREETING.into()), Step::Shutdown, Step::ReadAll], SHORT_TIMEOUT)?;
     ensure!(outcome.received.contains(GREETING), "nobody outside reaches b: {outcome:?}");
-    stand.call_out(B)?;
-    wait_for("x reaches b", PROMPT, || {
-        let answer = stand.node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
-        ensure!(answer.status == 200, "{answer:?}");
+    fixture.check_egress(B)?;
+    wait_for("x reaches b", SHORT_TIMEOUT, || {
+        let response = fixture.node.guest(X).curl(&["http://b.t.nova/v1/things"])?;
+        ensure!(response.status == 200, "{response:?}");
         Ok(())
     })?;
-    wait_for("the switch counts what came directly", PROMPT, || {
-        let direct = stand.switch.flow(&["table=2", &format!("nw_dst={} ", B.ip)])?;
+    wait_for("the switch counts what came directly", SHORT_TIMEOUT, || {
+        let direct = fixture.switch.flow(&["table=2", &format!("nw_dst={} ", B.ip)])?;
         ensure!(direct.packets > 0, "nothing did");
         Ok(())
     })
 }
 
 /// The address of b, its listeners and its connections are in its supervisor's network, and none is in the shared one.
-fn has_all_alone(stand: &Stand, own: Net) -> anyhow::Result<()> {
+fn check_netns_isolation(fixture: &OvsFixture, dedicated_net: NetNs) -> anyhow::Result<()> {
     let route = ["ip", "route", "show", "table", "local", "exact", B.ip];
     let sockets = ["ss", "-tanH", "src", B.ip];
-    wait_for("b is in one network alone", PROMPT, || {
-        for question in [&route[..], &sockets] {
-            ensure!(!said(own, question)?.is_empty(), "{question:?} finds nothing where b is");
-            let shared = said(stand.node.net.node, question)?;
+    wait_for("b is in one network alone", SHORT_TIMEOUT, || {
+        for argv in [&route[..], &sockets] {
+            ensure!(!command_output(dedicated_net, argv)?.is_empty(), "{argv:?} finds nothing where b is");
+            let shared = command_output(fixture.node.net.node, argv)?;
             ensure!(shared.is_empty(), "the shared supervisor has something of b: {shared}");
         }
         Ok(())
@@ -106,32 +106,32 @@ fn has_all_alone(stand: &Stand, own: Net) -> anyhow::Result<()> {
 }
 
 /// What the switch has lost, of both supervisors, it gets again.
-fn come_back(stand: &Stand) -> anyhow::Result<()> {
+fn check_flows_restored(fixture: &OvsFixture) -> anyhow::Result<()> {
     let flows = || {
-        let mut texts: Vec<String> = stand.switch.flows(&[])?.into_iter().map(|flow| flow.text).collect();
+        let mut texts: Vec<String> = fixture.switch.flows(&[])?.into_iter().map(|flow| flow.text).collect();
         texts.sort();
         anyhow::Ok(texts)
     };
     let before = flows()?;
-    stand.switch.forget()?;
-    wait_for("the switch has its flows again", PROMPT, || {
-        let now = flows()?;
-        ensure!(now == before, "{now:#?} instead of {before:#?}");
+    fixture.switch.reset_flows()?;
+    wait_for("the switch has its flows again", SHORT_TIMEOUT, || {
+        let current = flows()?;
+        ensure!(current == before, "{current:#?} instead of {before:#?}");
         Ok(())
     })
 }
 
-fn nothing_is_left(stand: &Stand) -> anyhow::Result<()> {
-    wait_for("port, network and flows are gone", MOVE, || {
-        let flows = stand.switch.flows(&[COOKIE])?;
+fn wait_for_cleanup(fixture: &OvsFixture) -> anyhow::Result<()> {
+    wait_for("port, network and flows are gone", MIGRATION_TIMEOUT, || {
+        let flows = fixture.switch.flows(&[COOKIE])?;
         ensure!(flows.is_empty(), "{flows:#?}");
-        let agent = stand.node.net.agent;
-        let names = [stand.switch.ports()?, said(agent, &["ip", "-brief", "link"])?, said(agent, &["ip", "netns"])?];
+        let agent = fixture.node.net.agent;
+        let names = [fixture.switch.ports()?, command_output(agent, &["ip", "-brief", "link"])?, command_output(agent, &["ip", "netns"])?];
         ensure!(!names.iter().any(|names| names.contains("nova-")), "{names:?}");
         Ok(())
     })
 }
 
-fn said(net: Net, argv: &[&str]) -> anyhow::Result<String> {
+fn command_output(net: NetNs, argv: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&run(&mut command(net, argv)?)?.stdout).into_owned())
 }

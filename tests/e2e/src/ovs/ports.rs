@@ -5,132 +5,132 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use serde_json::Value;
 
-use super::{PROMPT, Stand, ping, pings_received};
+use super::{SHORT_TIMEOUT, OvsFixture, ping, pings_received};
 use crate::lab::files::{A, X};
-use crate::lab::net::{DNS, STRIPE, TCP_FIRST, ip};
-use crate::lab::spawn::{Net, command, run};
-use crate::lab::switch::{Flow, GATEWAY, GATEWAY_MAC, SUPERVISOR_MAC};
+use crate::lab::net::{DNS_IP, STRIPE_IP, TCP_FIRST_IP, ip};
+use crate::lab::spawn::{NetNs, command, run};
+use crate::lab::switch::{Flow, GATEWAY_IP, GATEWAY_MAC, SUPERVISOR_MAC};
 use crate::lab::wait_for;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
 /// An address of the node's subnet that no workload has.
-const NOBODY: &str = "10.64.3.60";
+const UNASSIGNED_IP: &str = "10.64.3.60";
 /// A hardware address that is not the supervisor's.
 const FOREIGN_MAC: &str = "02:00:00:00:00:66";
 /// What a caller sends, and gets back.
-const SENT: usize = 300_000;
+const PAYLOAD_LEN: usize = 300_000;
 
-pub(super) fn gateway(stand: &mut Stand) -> anyhow::Result<()> {
-    let (node, switch) = (stand.node.net.node, &stand.switch);
-    let asks_anew = || {
+pub(super) fn replies_to_gateway_arp(fixture: &mut OvsFixture) -> anyhow::Result<()> {
+    let (node, switch) = (fixture.node.net.node, &fixture.switch);
+    let ping_with_fresh_arp = || {
         ip(node, "neigh flush dev up0")?;
-        ping(node, Some(A.ip), TCP_FIRST)
+        ping(node, Some(A.ip), TCP_FIRST_IP)
     };
-    wait_for("a workload's address gets through the gateway", PROMPT, || {
-        if asks_anew()? { Ok(()) } else { bail!("not through {GATEWAY}") }
+    wait_for("a workload's address gets through the gateway", SHORT_TIMEOUT, || {
+        if ping_with_fresh_arp()? { Ok(()) } else { bail!("not through {GATEWAY_IP}") }
     })?;
-    let answers = switch.flow(&["arp_op=1"])?;
-    ensure!(answers.text.contains(GATEWAY_MAC), "another gateway: {}", answers.text);
-    wait_for("the switch counts its answer", PROMPT, || match switch.flow(&["arp_op=1"])?.packets {
+    let arp_flow = switch.flow(&["arp_op=1"])?;
+    ensure!(arp_flow.text.contains(GATEWAY_MAC), "another gateway: {}", arp_flow.text);
+    wait_for("the switch counts its answer", SHORT_TIMEOUT, || match switch.flow(&["arp_op=1"])?.packets {
         0 => bail!("none yet"),
         _ => Ok(()),
     })?;
-    switch.without(&answers, || {
-        wait_for("without its answer nobody finds the gateway", PROMPT, || {
-            if asks_anew()? { bail!("it is found") } else { Ok(()) }
+    switch.without_flow(&arp_flow, || {
+        wait_for("without its answer nobody finds the gateway", SHORT_TIMEOUT, || {
+            if ping_with_fresh_arp()? { bail!("it is found") } else { Ok(()) }
         })
     })?;
-    wait_for("the gateway is found again", PROMPT, || if asks_anew()? { Ok(()) } else { bail!("not yet") })
+    wait_for("the gateway is found again", SHORT_TIMEOUT, || if ping_with_fresh_arp()? { Ok(()) } else { bail!("not yet") })
 }
 
-pub(super) fn spoofed(stand: &mut Stand) -> anyhow::Result<()> {
-    let (node, world) = (stand.node.net.node, stand.node.net.world);
-    stays_in(stand, NOBODY, node, "sup")?;
+pub(super) fn drops_spoofed_sources(fixture: &mut OvsFixture) -> anyhow::Result<()> {
+    let (node, external) = (fixture.node.net.node, fixture.node.net.world);
+    check_source_is_blocked(fixture, UNASSIGNED_IP, node, "sup")?;
     // Whoever sends as the gateway gets what others of the VPC send to it.
-    let before = arrived(stand)?;
+    let before = flushed_ping_count(fixture)?;
     ip(node, &format!("link set up0 address {FOREIGN_MAC}"))?;
-    ping(node, Some(A.ip), TCP_FIRST)?;
+    ping(node, Some(A.ip), TCP_FIRST_IP)?;
     ip(node, &format!("link set up0 address {SUPERVISOR_MAC}"))?;
-    ensure!(pings_received(world)? == before, "a foreign hardware address got out");
-    wait_for("with its own one it gets out", PROMPT, || {
-        if ping(node, Some(A.ip), TCP_FIRST)? { Ok(()) } else { bail!("it does not: this check proves nothing") }
+    ensure!(pings_received(external)? == before, "a foreign hardware address got out");
+    wait_for("with its own one it gets out", SHORT_TIMEOUT, || {
+        if ping(node, Some(A.ip), TCP_FIRST_IP)? { Ok(()) } else { bail!("it does not: this check proves nothing") }
     })
 }
 
 /// Pings that have arrived in the world so far. Once the last one is answered none is on its way: the switch keeps their order.
-fn arrived(stand: &Stand) -> anyhow::Result<u64> {
-    let last = ["ping", "-n", "-c", "1", "-W", "20", "-I", A.ip, TCP_FIRST];
-    wait_for("a ping is answered", PROMPT, || run(&mut command(stand.node.net.node, last)?))?;
-    pings_received(stand.node.net.world)
+fn flushed_ping_count(fixture: &OvsFixture) -> anyhow::Result<u64> {
+    let flush_ping = ["ping", "-n", "-c", "1", "-W", "20", "-I", A.ip, TCP_FIRST_IP];
+    wait_for("a ping is answered", SHORT_TIMEOUT, || run(&mut command(fixture.node.net.node, flush_ping)?))?;
+    pings_received(fixture.node.net.world)
 }
 
 /// What the supervisor in `net` sends from an address that is not its workloads' does not get out of its `port`.
-pub(super) fn stays_in(stand: &Stand, address: &str, net: Net, port: &str) -> anyhow::Result<()> {
-    let (world, switch) = (stand.node.net.world, &stand.switch);
-    let drops = format!("priority=10,in_port={port} ");
-    let parts = [drops.as_str()];
+pub(super) fn check_source_is_blocked(fixture: &OvsFixture, address: &str, net: NetNs, port: &str) -> anyhow::Result<()> {
+    let (external, switch) = (fixture.node.net.world, &fixture.switch);
+    let drop_flow = format!("priority=10,in_port={port} ");
+    let patterns = [drop_flow.as_str()];
     ip(net, &format!("route add local {address}/32 dev lo table local"))?;
-    let (before, dropped) = (arrived(stand)?, switch.flow(&parts)?.packets);
-    ping(net, Some(address), TCP_FIRST)?;
-    ensure!(pings_received(world)? == before, "a source that is not its workloads' got out");
-    wait_for("the switch counts what it dropped", PROMPT, || {
-        let now = switch.flow(&parts)?.packets;
-        if now >= dropped + 3 { Ok(()) } else { bail!("{now} after {dropped}") }
+    let (before, dropped) = (flushed_ping_count(fixture)?, switch.flow(&patterns)?.packets);
+    ping(net, Some(address), TCP_FIRST_IP)?;
+    ensure!(pings_received(external)? == before, "a source that is not its workloads' got out");
+    wait_for("the switch counts what it dropped", SHORT_TIMEOUT, || {
+        let current = switch.flow(&patterns)?.packets;
+        if current >= dropped + 3 { Ok(()) } else { bail!("{current} after {dropped}") }
     })?;
-    switch.without(&switch.flow(&parts)?, || {
-        wait_for("without that flow the source gets out", PROMPT, || {
-            ping(net, Some(address), TCP_FIRST)?;
-            if pings_received(world)? > before { Ok(()) } else { bail!("it does not: this check proves nothing") }
+    switch.without_flow(&switch.flow(&patterns)?, || {
+        wait_for("without that flow the source gets out", SHORT_TIMEOUT, || {
+            ping(net, Some(address), TCP_FIRST_IP)?;
+            if pings_received(external)? > before { Ok(()) } else { bail!("it does not: this check proves nothing") }
         })
     })?;
     ip(net, &format!("route del local {address}/32 dev lo table local"))
 }
 
-pub(super) fn management(stand: &mut Stand) -> anyhow::Result<()> {
-    let (node, world, switch) = (stand.node.net.node, stand.node.net.world, &stand.switch);
-    stand.call_out(X)?;
-    wait_for("the switch counts question and answer", PROMPT, || {
-        let (asked, answered) = (switch.flow(&["udp", "tp_dst=53"])?, switch.flow(&["udp", "tp_src=53"])?);
-        if asked.packets > 0 && answered.packets > 0 { Ok(()) } else { bail!("{asked:?}, {answered:?}") }
+pub(super) fn restricts_management_address(fixture: &mut OvsFixture) -> anyhow::Result<()> {
+    let (node, external, switch) = (fixture.node.net.node, fixture.node.net.world, &fixture.switch);
+    fixture.check_egress(X)?;
+    wait_for("the switch counts question and answer", SHORT_TIMEOUT, || {
+        let (queries, replies) = (switch.flow(&["udp", "tp_dst=53"])?, switch.flow(&["udp", "tp_src=53"])?);
+        if queries.packets > 0 && replies.packets > 0 { Ok(()) } else { bail!("{queries:?}, {replies:?}") }
     })?;
-    let before = arrived(stand)?;
-    for to in [DNS, STRIPE, TCP_FIRST] {
+    let before = flushed_ping_count(fixture)?;
+    for to in [DNS_IP, STRIPE_IP, TCP_FIRST_IP] {
         ensure!(!ping(node, None, to)?, "the management address pings {to}");
     }
-    let url = format!("https://{STRIPE}/");
-    let connected = command(node, ["curl", "-sk", "--connect-timeout", "2", &url])?.output()?;
+    let url = format!("https://{STRIPE_IP}/");
+    let curl = command(node, ["curl", "-sk", "--connect-timeout", "2", &url])?.output()?;
     // 28: nobody answered in time.
-    ensure!(connected.status.code() == Some(28), "the management address reaches {STRIPE}: {connected:?}");
-    ensure!(pings_received(world)? == before, "pings of the management address got out");
+    ensure!(curl.status.code() == Some(28), "the management address reaches {STRIPE_IP}: {curl:?}");
+    ensure!(pings_received(external)? == before, "pings of the management address got out");
     Ok(())
 }
 
 /// The log counts payload, the switch whole frames. Each frame has 54 to 94 bytes of headers (Ethernet 14, IP 20, TCP 20 to 60), so the
 /// payload and the number of packets say between which two sums the switch's count must be; a twentieth is left for what was sent twice.
-pub(super) fn counters(stand: &mut Stand) -> anyhow::Result<()> {
-    let switch = &stand.switch;
-    let counted = || {
+pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Result<()> {
+    let switch = &fixture.switch;
+    let read_flows = || {
         let to = switch.flow(&["table=0", "in_port=patch-vpc", &format!("nw_dst={} ", A.ip)])?;
         let from = switch.flow(&["table=0", "in_port=sup", &format!("nw_src={} ", A.ip)])?;
         anyhow::Ok([to, from])
     };
-    let before = settled(&counted)?;
-    let script = [Step::ReadUntil(GREETING.into()), Step::SendZeros(SENT), Step::Shutdown, Step::ReadAll];
-    let outcome = stand.call(A, &script, PROMPT)?;
+    let before = stable_counters(&read_flows)?;
+    let script = [Step::ReadUntil(GREETING.into()), Step::SendZeros(PAYLOAD_LEN), Step::Shutdown, Step::ReadAll];
+    let outcome = fixture.connect_inbound(A, &script, SHORT_TIMEOUT)?;
     ensure!(outcome.end == "fin", "the call ended with {}", outcome.end);
-    let line = wait_for("the call in the audit log", PROMPT, || {
-        let is_it = |line: &Value| line["kind"] == "close" && line["workload"] == A.id && line["bytes_in"] == SENT;
-        stand.node.audit()?.into_iter().find(is_it).ok_or_else(|| anyhow::anyhow!("no line yet"))
+    let record = wait_for("the call in the audit log", SHORT_TIMEOUT, || {
+        let is_close_record = |record: &Value| record["kind"] == "close" && record["workload"] == A.id && record["bytes_in"] == PAYLOAD_LEN;
+        fixture.node.audit_records()?.into_iter().find(is_close_record).ok_or_else(|| anyhow::anyhow!("no line yet"))
     })?;
-    wait_for("switch and audit log agree", PROMPT, || {
-        for ((now, before), key) in counted()?.iter().zip(&before).zip(["bytes_in", "bytes_out"]) {
-            let logged = line[key].as_u64().unwrap_or_default();
-            let (packets, bytes) = (now.packets - before.0, now.bytes - before.1);
-            let (least, most) = (logged + packets * 54, logged + logged / 20 + packets * 94);
+    wait_for("switch and audit log agree", SHORT_TIMEOUT, || {
+        for ((current, before), key) in read_flows()?.iter().zip(&before).zip(["bytes_in", "bytes_out"]) {
+            let logged = record[key].as_u64().unwrap_or_default();
+            let (packets, bytes) = (current.packets - before.0, current.bytes - before.1);
+            let (min, max) = (logged + packets * 54, logged + logged / 20 + packets * 94);
             ensure!(
-                packets > 0 && (least..=most).contains(&bytes),
-                "{key}: {logged} in the log, {bytes} in {packets} packets in the switch, not {least} to {most}"
+                packets > 0 && (min..=max).contains(&bytes),
+                "{key}: {logged} in the log, {bytes} in {packets} packets in the switch, not {min} to {max}"
             );
         }
         Ok(())
@@ -138,11 +138,11 @@ pub(super) fn counters(stand: &mut Stand) -> anyhow::Result<()> {
 }
 
 /// Packets and bytes of each flow once they stand still: the switch adds up what it forwards about twice a second.
-fn settled(counted: &impl Fn() -> anyhow::Result<[Flow; 2]>) -> anyhow::Result<[(u64, u64); 2]> {
-    let numbers = || anyhow::Ok(counted()?.map(|flow| (flow.packets, flow.bytes)));
-    wait_for("the counters stand still", PROMPT, || {
-        let before = numbers()?;
+fn stable_counters(read_flows: &impl Fn() -> anyhow::Result<[Flow; 2]>) -> anyhow::Result<[(u64, u64); 2]> {
+    let sample = || anyhow::Ok(read_flows()?.map(|flow| (flow.packets, flow.bytes)));
+    wait_for("the counters stand still", SHORT_TIMEOUT, || {
+        let before = sample()?;
         std::thread::sleep(Duration::from_millis(1500));
-        if numbers()? == before { Ok(before) } else { bail!("they do not") }
+        if sample()? == before { Ok(before) } else { bail!("they do not") }
     })
 }

@@ -17,20 +17,20 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use super::link::{Listener, Place};
+use super::link::{Listener, SocketAddress};
 use super::records::Records;
 use super::{app, block_on, tcp_first};
 
 /// Port of the agent on the guest link.
 pub const PORT: u32 = 16000;
-const MESSAGE_MAX: u32 = 64 * 1024 * 1024;
+const MAX_MESSAGE_LEN: u32 = 64 * 1024 * 1024;
 
 /// Arguments of `nova-lab agent`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Where to listen for the lab: vsock:any:16000, or unix:<relay folder>/guest_16000 in a process guest
     #[arg(long)]
-    listen: Place,
+    listen: SocketAddress,
     /// Apps to start: http:<port> or tcp-first:<port>, on 127.0.0.1
     #[arg(long)]
     app: Vec<String>,
@@ -42,7 +42,7 @@ pub struct Args {
 /// What the lab asks for.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Ask {
+pub enum AgentRequest {
     /// Run a command and wait for it.
     Exec {
         /// Program and arguments; `nova-lab` is this binary.
@@ -65,7 +65,7 @@ pub enum Ask {
 
 /// What the agent answers.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Answer {
+pub struct AgentResponse {
     /// Exit code; none when a signal ended the command.
     pub exit: Option<i32>,
     /// Standard output, base64.
@@ -126,29 +126,29 @@ async fn start_app(spec: &str, name: &str) -> anyhow::Result<(u16, Records)> {
 
 async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, apps: &Apps) -> anyhow::Result<()> {
     loop {
-        let ask: Ask = read_message(stream).await?;
-        let answer = tokio::select! {
-            answer = act(ask, apps) => answer.unwrap_or_else(|error| Answer { error: Some(format!("{error:#}")), ..Answer::default() }),
+        let request: AgentRequest = read_message(stream).await?;
+        let response = tokio::select! {
+            response = handle(request, apps) => response.unwrap_or_else(|error| AgentResponse { error: Some(format!("{error:#}")), ..AgentResponse::default() }),
             // The lab went away (a byte here would break the protocol): the command is dropped, and killed with it.
             _ = stream.read_u8() => return Ok(()),
         };
-        write_message(stream, &answer).await?;
+        write_message(stream, &response).await?;
     }
 }
 
-async fn act(ask: Ask, apps: &Apps) -> anyhow::Result<Answer> {
-    match ask {
-        Ask::Records { port } => {
+async fn handle(request: AgentRequest, apps: &Apps) -> anyhow::Result<AgentResponse> {
+    match request {
+        AgentRequest::Records { port } => {
             let records = apps.get(&port).with_context(|| format!("no app on port {port}"))?;
-            Ok(Answer { records: records.all(), ..Answer::default() })
+            Ok(AgentResponse { records: records.all(), ..AgentResponse::default() })
         }
-        Ask::Exec { argv, env, stdin_b64, timeout_ms } => {
+        AgentRequest::Exec { argv, env, stdin_b64, timeout_ms } => {
             exec(&argv, &env, &STANDARD.decode(stdin_b64)?, Duration::from_millis(timeout_ms)).await
         }
     }
 }
 
-async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], limit: Duration) -> anyhow::Result<Answer> {
+async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], timeout: Duration) -> anyhow::Result<AgentResponse> {
     let (program, arguments) = argv.split_first().context("an empty command")?;
     let program = if program == "nova-lab" { std::env::current_exe()? } else { program.into() };
     let mut child = Command::new(&program)
@@ -160,33 +160,33 @@ async fn exec(argv: &[String], env: &HashMap<String, String>, stdin: &[u8], limi
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("running {}", program.display()))?;
-    let (mut input, mut output, mut errors) = (
+    let (mut stdin_pipe, mut stdout_pipe, mut stderr_pipe) = (
         child.stdin.take().context("stdin")?,
         child.stdout.take().context("stdout")?,
         child.stderr.take().context("stderr")?,
     );
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let ended = tokio::time::timeout(limit, async {
+    let result = tokio::time::timeout(timeout, async {
         let feed = async {
             // A command that does not read its input closes the pipe; its exit code tells the story.
-            let _ = input.write_all(stdin).await;
-            drop(input);
+            let _ = stdin_pipe.write_all(stdin).await;
+            drop(stdin_pipe);
         };
-        let (_, out, err) = tokio::join!(feed, output.read_to_end(&mut stdout), errors.read_to_end(&mut stderr));
+        let (_, out, err) = tokio::join!(feed, stdout_pipe.read_to_end(&mut stdout), stderr_pipe.read_to_end(&mut stderr));
         out.and(err)?;
         child.wait().await
     })
     .await;
-    let (exit, timed_out) = match ended {
+    let (exit, timed_out) = match result {
         Ok(status) => (status?.code(), false),
         Err(_) => (None, true),
     };
-    Ok(Answer {
+    Ok(AgentResponse {
         exit,
         timed_out,
         stdout_b64: STANDARD.encode(stdout),
         stderr_b64: STANDARD.encode(stderr),
-        ..Answer::default()
+        ..AgentResponse::default()
     })
 }
 
@@ -210,7 +210,7 @@ pub async fn write_message<S: AsyncWrite + Unpin, M: Serialize>(stream: &mut S, 
 /// When the connection ends or the message is not what was expected.
 pub async fn read_message<S: AsyncRead + Unpin, M: for<'a> Deserialize<'a>>(stream: &mut S) -> anyhow::Result<M> {
     let length = stream.read_u32().await?;
-    if length > MESSAGE_MAX {
+    if length > MAX_MESSAGE_LEN {
         bail!("a message of {length} bytes");
     }
     let mut bytes = vec![0; length as usize];

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::link::{Listener, Place};
+use super::link::{Listener, SocketAddress};
 use super::records::Records;
 use super::{block_on, http};
 
@@ -13,7 +13,7 @@ use super::{block_on, http};
 pub struct Args {
     /// Where to listen: tcp:<address>:<port>, unix:<path>
     #[arg(long, default_value = "tcp:127.0.0.1:8080")]
-    listen: Place,
+    listen: SocketAddress,
     /// Name in answers and records
     #[arg(long, default_value = "app")]
     name: String,
@@ -40,11 +40,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 pub async fn serve(listener: Listener, name: String, records: Records) -> anyhow::Result<()> {
     loop {
         let stream = listener.accept().await?;
-        let about = json!({"app": name});
+        let metadata = json!({"app": name});
         let records = records.clone();
         tokio::spawn(async move {
-            if let Err(error) = http::serve(stream, about.clone(), records.clone()).await {
-                records.push(json!({"error": error.to_string(), "app": about["app"]}));
+            if let Err(error) = http::serve(stream, metadata.clone(), records.clone()).await {
+                records.push(json!({"error": error.to_string(), "app": metadata["app"]}));
             }
         });
     }

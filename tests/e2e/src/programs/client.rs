@@ -49,7 +49,7 @@ pub struct Args {
 
 /// How far it came.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct ClientOutcome {
     /// TCP.
     pub connected: bool,
     /// TLS, as far as the client can tell: with TLS 1.3 a server refuses the client's certificate after this.
@@ -73,9 +73,9 @@ pub struct Outcome {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let config = config(&args.roots, args.identity_fd)?;
     block_on(async move {
-        let mut outcome = Outcome::default();
-        let limit = Duration::from_millis(args.timeout_ms);
-        match tokio::time::timeout(limit, talk(&args, config, &mut outcome)).await {
+        let mut outcome = ClientOutcome::default();
+        let timeout = Duration::from_millis(args.timeout_ms);
+        match tokio::time::timeout(timeout, send_request(&args, config, &mut outcome)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => outcome.error = Some(format!("{error:#}")),
             Err(_) => outcome.error = Some("timeout".into()),
@@ -103,7 +103,7 @@ pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Res
     Ok(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(&pem)?)?)
 }
 
-async fn talk(args: &Args, config: ClientConfig, outcome: &mut Outcome) -> anyhow::Result<()> {
+async fn send_request(args: &Args, config: ClientConfig, outcome: &mut ClientOutcome) -> anyhow::Result<()> {
     let socket = TcpSocket::new_v4()?;
     if let Some(ip) = args.bind {
         socket.bind(SocketAddr::new(ip, 0))?;
@@ -119,18 +119,18 @@ async fn talk(args: &Args, config: ClientConfig, outcome: &mut Outcome) -> anyho
     let get = || format!("GET {} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n\r\n", args.get, args.sni);
     let request = args.raw.clone().unwrap_or_else(get);
     stream.write_all(request.as_bytes()).await.context("request")?;
-    read_answer(&mut stream, outcome).await
+    read_response(&mut stream, outcome).await
 }
 
-async fn read_answer(stream: &mut TlsStream<TcpStream>, outcome: &mut Outcome) -> anyhow::Result<()> {
+async fn read_response(stream: &mut TlsStream<TcpStream>, outcome: &mut ClientOutcome) -> anyhow::Result<()> {
     let mut bytes = Vec::new();
-    let ended = stream.read_to_end(&mut bytes).await;
+    let result = stream.read_to_end(&mut bytes).await;
     let text = String::from_utf8_lossy(&bytes).into_owned();
     outcome.status = text.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).and_then(|code| code.parse().ok());
     if let Some((head, body)) = text.split_once("\r\n\r\n") {
         (outcome.head, outcome.body) = (head.to_owned(), body.to_owned());
     }
-    match (ended, outcome.status) {
+    match (result, outcome.status) {
         (Err(error), None) => Err(error).context("answer"),
         (Ok(_), None) => anyhow::bail!("closed without an answer"),
         _ => Ok(()),

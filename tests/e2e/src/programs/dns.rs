@@ -52,54 +52,54 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let mut buffer = [0; 4096];
         loop {
             tokio::select! {
-                got = udp.recv_from(&mut buffer) => {
-                    let (count, peer) = got?;
-                    if let Some(answer) = zone.answer(&buffer[..count], peer, "udp") {
-                        let _ = udp.send_to(&answer, peer).await;
+                result = udp.recv_from(&mut buffer) => {
+                    let (len, peer) = result?;
+                    if let Some(response) = zone.respond(&buffer[..len], peer, "udp") {
+                        let _ = udp.send_to(&response, peer).await;
                     }
                 }
-                got = tcp.accept() => {
-                    let (stream, peer) = got?;
+                result = tcp.accept() => {
+                    let (stream, peer) = result?;
                     // One question per connection is all that the lab needs; who sends none is cut off.
-                    let _ = tokio::time::timeout(std::time::Duration::from_secs(2), over_tcp(&zone, stream, peer)).await;
+                    let _ = tokio::time::timeout(std::time::Duration::from_secs(2), serve_tcp(&zone, stream, peer)).await;
                 }
             }
         }
     })
 }
 
-async fn over_tcp(zone: &Zone, mut stream: TcpStream, peer: SocketAddr) -> anyhow::Result<()> {
-    let mut question = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut question).await?;
-    if let Some(answer) = zone.answer(&question, peer, "tcp") {
-        stream.write_u16(u16::try_from(answer.len())?).await?;
-        stream.write_all(&answer).await?;
+async fn serve_tcp(zone: &Zone, mut stream: TcpStream, peer: SocketAddr) -> anyhow::Result<()> {
+    let mut request = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut request).await?;
+    if let Some(response) = zone.respond(&request, peer, "tcp") {
+        stream.write_u16(u16::try_from(response.len())?).await?;
+        stream.write_all(&response).await?;
     }
     Ok(())
 }
 
 impl Zone {
-    fn answer(&self, question: &[u8], peer: SocketAddr, over: &str) -> Option<Vec<u8>> {
-        let question = Message::from_vec(question).ok()?;
-        let query = question.queries.first()?.clone();
+    fn respond(&self, request: &[u8], peer: SocketAddr, transport: &str) -> Option<Vec<u8>> {
+        let request = Message::from_vec(request).ok()?;
+        let query = request.queries.first()?.clone();
         let name = query.name().to_ascii().trim_end_matches('.').to_ascii_lowercase();
         self.records.push(
-            json!({"name": name, "type": query.query_type().to_string(), "peer": peer.ip().to_string(), "over": over}),
+            json!({"name": name, "type": query.query_type().to_string(), "peer": peer.ip().to_string(), "over": transport}),
         );
-        let mut answer = Message::response(question.metadata.id, OpCode::Query);
-        answer.metadata.recursion_desired = question.metadata.recursion_desired;
-        answer.metadata.recursion_available = true;
-        answer.metadata.authoritative = true;
-        answer.add_query(query.clone());
+        let mut response = Message::response(request.metadata.id, OpCode::Query);
+        response.metadata.recursion_desired = request.metadata.recursion_desired;
+        response.metadata.recursion_available = true;
+        response.metadata.authoritative = true;
+        response.add_query(query.clone());
         match self.table.get(&name) {
-            None => answer.metadata.response_code = ResponseCode::NXDomain,
+            None => response.metadata.response_code = ResponseCode::NXDomain,
             Some(addresses) if query.query_type() == RecordType::A => {
                 for address in addresses {
-                    answer.add_answer(Record::from_rdata(query.name().clone(), TTL, RData::A(A(*address))));
+                    response.add_answer(Record::from_rdata(query.name().clone(), TTL, RData::A(A(*address))));
                 }
             }
             Some(_) => {}
         }
-        answer.to_vec().ok()
+        response.to_vec().ok()
     }
 }

@@ -9,14 +9,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use super::block_on;
-use super::link::Place;
+use super::link::SocketAddress;
 
 /// Arguments of `nova-lab flood`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Where to connect
     #[arg(long)]
-    to: Place,
+    to: SocketAddress,
     /// How many connections in all
     #[arg(long, default_value_t = 10_000)]
     connections: usize,
@@ -42,7 +42,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let first = STANDARD.decode(&args.first_b64)?;
     let repeat = STANDARD.decode(&args.repeat_b64)?;
     block_on(async move {
-        let (mut running, mut made, mut refused, mut started) = (JoinSet::new(), 0, 0, 0);
+        let (mut running, mut established, mut refused, mut started) = (JoinSet::new(), 0, 0, 0);
         while started < args.connections || !running.is_empty() {
             while started < args.connections && running.len() < args.at_once {
                 started += 1;
@@ -54,17 +54,17 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 ));
             }
             match running.join_next().await {
-                Some(Ok(true)) => made += 1,
+                Some(Ok(true)) => established += 1,
                 _ => refused += 1,
             }
         }
-        println!("{}", json!({"connections": args.connections, "made": made, "refused": refused}));
+        println!("{}", json!({"connections": args.connections, "made": established, "refused": refused}));
         Ok(())
     })
 }
 
-async fn attack(to: Place, first: Vec<u8>, repeat: Vec<u8>, hold: Duration) -> bool {
-    let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), to.connect()).await else { return false };
+async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: Duration) -> bool {
+    let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), address.connect()).await else { return false };
     let _ = tokio::time::timeout(hold.max(Duration::from_millis(200)), async {
         if stream.write_all(&first).await.is_err() {
             return;

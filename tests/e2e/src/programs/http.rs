@@ -8,8 +8,8 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 
 use super::records::Records;
 
-const LINE_MAX: u64 = 64 * 1024;
-const HEADERS_MAX: usize = 1000;
+const MAX_LINE_LEN: u64 = 64 * 1024;
+const MAX_HEADERS: usize = 1000;
 
 /// One request as it came.
 pub struct Request {
@@ -25,13 +25,13 @@ pub struct Request {
 ///
 /// # Errors
 /// When the connection breaks or a message cannot be read.
-pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, about: Value, records: Records) -> anyhow::Result<()> {
+pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, metadata: Value, records: Records) -> anyhow::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream).await? {
-        records.push(record(&request, &about));
-        let closes = request.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
-        answer(&mut stream, &request, &about).await?;
-        if closes {
+        records.push(record(&request, &metadata));
+        let should_close = request.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
+        respond(&mut stream, &request, &metadata).await?;
+        if should_close {
             break;
         }
     }
@@ -50,7 +50,7 @@ impl Request {
     }
 }
 
-fn record(request: &Request, about: &Value) -> Value {
+fn record(request: &Request, metadata: &Value) -> Value {
     let mut event = json!({
         "line": request.line,
         "method": request.line.split(' ').next(),
@@ -58,21 +58,21 @@ fn record(request: &Request, about: &Value) -> Value {
         "headers": request.headers,
         "body_length": request.body.len(),
     });
-    if let (Some(event), Some(about)) = (event.as_object_mut(), about.as_object()) {
-        event.extend(about.clone());
+    if let (Some(event), Some(metadata)) = (event.as_object_mut(), metadata.as_object()) {
+        event.extend(metadata.clone());
     }
     event
 }
 
-async fn answer<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, about: &Value) -> anyhow::Result<()> {
+async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, metadata: &Value) -> anyhow::Result<()> {
     let target = request.target();
     if let Some(seconds) = target.split_once("/slow?s=").and_then(|(_, value)| value.parse::<f64>().ok()) {
-        return slow(stream, seconds).await;
+        return respond_slowly(stream, seconds).await;
     }
     let body = if target.ends_with("/echo") {
         request.body.clone()
     } else {
-        json!({"served_by": about["app"], "line": request.line}).to_string().into_bytes()
+        json!({"served_by": metadata["app"], "line": request.line}).to_string().into_bytes()
     };
     let head = format!("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
     stream.write_all(head.as_bytes()).await?;
@@ -81,7 +81,7 @@ async fn answer<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, about:
 }
 
 /// Ten pieces, the last one `seconds` after the first.
-async fn slow<S: AsyncWrite + Unpin>(stream: &mut S, seconds: f64) -> anyhow::Result<()> {
+async fn respond_slowly<S: AsyncWrite + Unpin>(stream: &mut S, seconds: f64) -> anyhow::Result<()> {
     stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ntransfer-encoding: chunked\r\n\r\n").await?;
     let pause = Duration::try_from_secs_f64(seconds / 9.0).context("a number of seconds")?;
     for piece in 0..10 {
@@ -112,7 +112,7 @@ pub async fn read_request<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> an
         }
         let (name, value) = line.split_once(':').with_context(|| format!("header line {line:?}"))?;
         headers.push((name.to_owned(), value.trim().to_owned()));
-        if headers.len() > HEADERS_MAX {
+        if headers.len() > MAX_HEADERS {
             bail!("too many headers");
         }
     }
@@ -143,7 +143,7 @@ async fn read_body<S: AsyncRead + Unpin>(stream: &mut BufReader<S>, request: &Re
 
 async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> anyhow::Result<String> {
     let mut line = Vec::new();
-    stream.take(LINE_MAX).read_until(b'\n', &mut line).await?;
+    stream.take(MAX_LINE_LEN).read_until(b'\n', &mut line).await?;
     while matches!(line.last(), Some(b'\n' | b'\r')) {
         line.pop();
     }

@@ -15,7 +15,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// A place.
 #[derive(Debug, Clone)]
-pub enum Place {
+pub enum SocketAddress {
     /// `tcp:<address>:<port>`, or `<ip>:<port>` alone
     Tcp(String),
     /// `unix:<path>`
@@ -24,7 +24,7 @@ pub enum Place {
     Vsock(u32, u32),
 }
 
-impl FromStr for Place {
+impl FromStr for SocketAddress {
     type Err = anyhow::Error;
     fn from_str(text: &str) -> anyhow::Result<Self> {
         if text.parse::<SocketAddr>().is_ok() {
@@ -45,7 +45,7 @@ impl FromStr for Place {
     }
 }
 
-impl Place {
+impl SocketAddress {
     /// Connects.
     ///
     /// # Errors
@@ -108,14 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_alone_is_one_of_tcp_as_the_examples_write_it() {
+    fn parses_bare_address_as_tcp() {
         for text in ["127.0.0.1:28080", "tcp:127.0.0.1:28080"] {
-            assert!(matches!(text.parse::<Place>(), Ok(Place::Tcp(address)) if address == "127.0.0.1:28080"), "{text}");
+            assert!(matches!(text.parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"), "{text}");
         }
-        assert!(matches!("[::1]:80".parse::<Place>(), Ok(Place::Tcp(address)) if address == "[::1]:80"));
-        assert!(matches!("unix:/run/app".parse::<Place>(), Ok(Place::Unix(path)) if path.as_os_str() == "/run/app"));
-        for wrong in ["127.0.0.1", "localhost:80", "udp:127.0.0.1:80"] {
-            assert!(wrong.parse::<Place>().is_err(), "{wrong}");
+        assert!(matches!("[::1]:80".parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80"));
+        assert!(matches!("unix:/run/app".parse::<SocketAddress>(), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app"));
+        for invalid in ["127.0.0.1", "localhost:80", "udp:127.0.0.1:80"] {
+            assert!(invalid.parse::<SocketAddress>().is_err(), "{invalid}");
         }
     }
 }

@@ -19,17 +19,17 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::link::{Duplex, Place};
+use super::link::{Duplex, SocketAddress};
 use super::{block_on, client, now_ms};
 
 /// What takes longer counts as failed.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a failure, so that a node that is down is not asked as fast as it can say no.
-const PAUSE: Duration = Duration::from_millis(20);
+const FAILURE_DELAY: Duration = Duration::from_millis(20);
 
 /// How requests are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Way {
+pub enum ConnectionMode {
     /// HTTP/1.1, one after the other on a kept connection
     Kept,
     /// HTTP/1.1, each on a connection of its own
@@ -43,10 +43,10 @@ pub enum Way {
 pub struct Args {
     /// Where to connect: tcp:<address>:<port>
     #[arg(long)]
-    to: Place,
+    to: SocketAddress,
     /// How requests are sent
     #[arg(long, value_enum)]
-    way: Way,
+    way: ConnectionMode,
     /// URL to GET; to a proxy it is sent whole
     #[arg(long)]
     url: hyper::Uri,
@@ -78,7 +78,7 @@ pub struct Args {
 
 /// What came of all requests.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct LoadOutcome {
     /// Answered with 200, to the last byte.
     pub answered: u64,
     /// Their connection broke: a reset, or an end in the middle.
@@ -89,12 +89,12 @@ pub struct Outcome {
     pub examples: Vec<String>,
     /// Each request, where that was asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub calls: Vec<Call>,
+    pub calls: Vec<RequestResult>,
 }
 
 /// One request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
+pub struct RequestResult {
     /// Its path, which no other request has.
     pub path: String,
     /// When it began, in milliseconds since 1970.
@@ -107,9 +107,9 @@ pub struct Call {
     pub error: Option<String>,
 }
 
-impl Outcome {
+impl LoadOutcome {
     /// Adds what others got.
-    pub fn take(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.answered += other.answered;
         self.resets += other.resets;
         self.failed += other.failed;
@@ -124,20 +124,20 @@ impl Outcome {
         self.resets + self.failed
     }
 
-    fn note(&mut self, error: &anyhow::Error) {
-        let broke = error.chain().any(|cause| {
-            let of_io = cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-            let of_http = cause.downcast_ref::<hyper::Error>();
+    fn record_error(&mut self, error: &anyhow::Error) {
+        let is_reset = error.chain().any(|cause| {
+            let io_kind = cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+            let hyper_error = cause.downcast_ref::<hyper::Error>();
             matches!(
-                of_io,
+                io_kind,
                 Some(
                     std::io::ErrorKind::ConnectionReset
                         | std::io::ErrorKind::BrokenPipe
                         | std::io::ErrorKind::UnexpectedEof
                 )
-            ) || of_http.is_some_and(hyper::Error::is_incomplete_message)
+            ) || hyper_error.is_some_and(hyper::Error::is_incomplete_message)
         });
-        if broke {
+        if is_reset {
             self.resets += 1;
         } else {
             self.failed += 1;
@@ -153,30 +153,30 @@ impl Outcome {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let tls = args.roots.as_deref().map(|roots| client::config(roots, args.identity_fd)).transpose()?;
     let tls = tls.map(|mut config| {
-        config.alpn_protocols = vec![if args.way == Way::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+        config.alpn_protocols = vec![if args.way == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         TlsConnector::from(Arc::new(config))
     });
-    let (callers, until) = (args.callers, Duration::from_secs(args.seconds));
-    let calls = Arc::new(Calls { args, tls, begun: AtomicU64::new(0) });
+    let (callers, duration) = (args.callers, Duration::from_secs(args.seconds));
+    let generator = Arc::new(LoadGenerator { args, tls, started: AtomicU64::new(0) });
     block_on(async move {
-        let (mut tasks, until) = (JoinSet::new(), Instant::now() + until);
+        let (mut tasks, deadline) = (JoinSet::new(), Instant::now() + duration);
         for _ in 0..callers {
-            tasks.spawn(keep_calling(Arc::clone(&calls), until));
+            tasks.spawn(run_client(Arc::clone(&generator), deadline));
         }
-        let mut all = Outcome::default();
+        let mut total = LoadOutcome::default();
         while let Some(outcome) = tasks.join_next().await {
-            all.take(outcome?);
+            total.merge(outcome?);
         }
-        println!("{}", serde_json::to_string(&all)?);
+        println!("{}", serde_json::to_string(&total)?);
         Ok(())
     })
 }
 
-struct Calls {
+struct LoadGenerator {
     args: Args,
     tls: Option<TlsConnector>,
     /// Requests so far.
-    begun: AtomicU64,
+    started: AtomicU64,
 }
 
 /// A connection that takes requests.
@@ -185,73 +185,73 @@ enum Connection {
     Http2(http2::SendRequest<Empty<Bytes>>),
 }
 
-async fn keep_calling(calls: Arc<Calls>, until: Instant) -> Outcome {
-    let (mut outcome, mut kept) = (Outcome::default(), None);
-    while Instant::now() < until {
-        let (number, began_ms) = (calls.begun.fetch_add(1, Ordering::Relaxed), now_ms());
-        let number = if calls.args.each { number.to_string() } else { String::new() };
-        let answer = timeout(DEADLINE, calls.ask(&mut kept, &number)).await;
-        let is_late = answer.is_err();
-        let error = answer.context("no answer in time").flatten().err();
-        if calls.args.each {
+async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOutcome {
+    let (mut outcome, mut idle_connection) = (LoadOutcome::default(), None);
+    while Instant::now() < deadline {
+        let (number, began_ms) = (generator.started.fetch_add(1, Ordering::Relaxed), now_ms());
+        let number = if generator.args.each { number.to_string() } else { String::new() };
+        let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
+        let timed_out = response.is_err();
+        let error = response.context("no answer in time").flatten().err();
+        if generator.args.each {
             let (path, error) =
-                (calls.args.url.path().to_owned() + &number, error.as_ref().map(|error| format!("{error:#}")));
-            outcome.calls.push(Call { path, began_ms, ended_ms: now_ms(), is_late, error });
+                (generator.args.url.path().to_owned() + &number, error.as_ref().map(|error| format!("{error:#}")));
+            outcome.calls.push(RequestResult { path, began_ms, ended_ms: now_ms(), is_late: timed_out, error });
         }
         match error {
             None => outcome.answered += 1,
             Some(error) => {
-                outcome.note(&error);
-                sleep(PAUSE).await;
+                outcome.record_error(&error);
+                sleep(FAILURE_DELAY).await;
             }
         }
-        if calls.args.pause_ms > 0 {
-            sleep(Duration::from_millis(calls.args.pause_ms)).await;
+        if generator.args.pause_ms > 0 {
+            sleep(Duration::from_millis(generator.args.pause_ms)).await;
         }
     }
     outcome
 }
 
-impl Calls {
+impl LoadGenerator {
     /// One request, on the kept connection if the other side has not ended it. A connection that breaks is not kept. `number` ends its
     /// path.
-    async fn ask(&self, kept: &mut Option<Connection>, number: &str) -> anyhow::Result<()> {
-        let old = match kept.take() {
+    async fn send_one(&self, idle_connection: &mut Option<Connection>, number: &str) -> anyhow::Result<()> {
+        let reusable = match idle_connection.take() {
             Some(mut connection) => connection.is_usable().await.then_some(connection),
             None => None,
         };
-        let is_old = old.is_some();
-        let mut connection = match old {
+        let is_reused = reusable.is_some();
+        let mut connection = match reusable {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let answer = match connection.send(self.request(number)?).await {
+        let response = match connection.send(self.request(number)?).await {
             // The end of the connection was here before the request had left: nothing was asked, so this is no second try.
-            Err(error) if is_old && error.is_canceled() => {
+            Err(error) if is_reused && error.is_canceled() => {
                 connection = self.connect().await?;
                 connection.send(self.request(number)?).await
             }
-            answer => answer,
+            response => response,
         };
-        let answer = answer.context("asking")?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await.context("the body")?.to_bytes();
+        let response = response.context("asking")?;
+        let status = response.status();
+        let body = response.into_body().collect().await.context("the body")?.to_bytes();
         ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body));
         ensure!(self.args.length.is_none_or(|length| length == body.len()), "an answer of {} bytes", body.len());
-        *kept = (self.args.way != Way::New).then_some(connection);
+        *idle_connection = (self.args.way != ConnectionMode::New).then_some(connection);
         Ok(())
     }
 
     fn request(&self, number: &str) -> anyhow::Result<Request<Empty<Bytes>>> {
         let url = &self.args.url;
         let host = url.authority().context("a URL with a host")?.as_str();
-        let is_whole = self.args.proxy || self.args.way == Way::Http2;
-        let target = if is_whole { url.to_string() } else { url.path().to_owned() + &query(url) };
+        let absolute_form = self.args.proxy || self.args.way == ConnectionMode::Http2;
+        let target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
         let mut request = Request::get(target + number);
-        if self.args.way != Way::Http2 {
+        if self.args.way != ConnectionMode::Http2 {
             request = request.header(header::HOST, host);
         }
-        if self.args.way == Way::New {
+        if self.args.way == ConnectionMode::New {
             request = request.header(header::CONNECTION, "close");
         }
         Ok(request.body(Empty::new())?)
@@ -265,7 +265,7 @@ impl Calls {
         }
         let stream = TokioIo::new(stream);
         // How the connection ends is told to the request that is open on it.
-        Ok(if self.args.way == Way::Http2 {
+        Ok(if self.args.way == ConnectionMode::Http2 {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);
             Connection::Http2(sender)

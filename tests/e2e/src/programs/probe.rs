@@ -8,9 +8,9 @@ use nix::ifaddrs::getifaddrs;
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
-const PATIENCE: Duration = Duration::from_millis(700);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// ETH_P_ALL in network order.
-const EVERY_PACKET: i32 = 0x0300;
+const ETH_P_ALL_BE: i32 = 0x0300;
 /// A query for api.stripe.com, type A.
 const DNS_QUERY: &[u8] =
     b"\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03api\x06stripe\x03com\x00\x00\x01\x00\x01";
@@ -38,7 +38,7 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let mut attempts = vec![
         attempt("raw socket, packet", || {
-            Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(EVERY_PACKET))).map(drop)
+            Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(ETH_P_ALL_BE))).map(drop)
         }),
         attempt("raw socket, IP", || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).map(drop)),
     ];
@@ -50,25 +50,25 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         attempts.push(attempt(&format!("tcp {address}"), || connect(*address)));
     }
     for address in &args.udp {
-        attempts.push(attempt(&format!("udp {address}"), || ask(*address)));
+        attempts.push(attempt(&format!("udp {address}"), || query_dns(*address)));
     }
     println!("{}", json!({"interfaces": interfaces(), "attempts": attempts}));
     Ok(())
 }
 
-fn attempt(what: &str, action: impl FnOnce() -> std::io::Result<()>) -> Value {
+fn attempt(name: &str, action: impl FnOnce() -> std::io::Result<()>) -> Value {
     match action() {
-        Ok(()) => json!({"what": what, "out": true}),
-        Err(error) => json!({"what": what, "out": false, "errno": error.raw_os_error(), "error": error.to_string()}),
+        Ok(()) => json!({"what": name, "out": true}),
+        Err(error) => json!({"what": name, "out": false, "errno": error.raw_os_error(), "error": error.to_string()}),
     }
 }
 
 fn connect(to: SocketAddr) -> std::io::Result<()> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
-    socket.connect_timeout(&SockAddr::from(to), PATIENCE)
+    socket.connect_timeout(&SockAddr::from(to), PROBE_TIMEOUT)
 }
 
-fn ask(to: SocketAddr) -> std::io::Result<()> {
+fn query_dns(to: SocketAddr) -> std::io::Result<()> {
     exchange(&Socket::new(Domain::for_address(to), Type::DGRAM, None)?, to, DNS_QUERY)
 }
 
@@ -80,10 +80,10 @@ fn ping(ip: IpAddr, kind: Type) -> std::io::Result<()> {
 
 /// Out means that an answer came.
 fn exchange(socket: &Socket, to: SocketAddr, message: &[u8]) -> std::io::Result<()> {
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
     socket.send_to(message, &SockAddr::from(to))?;
-    let mut answer = [std::mem::MaybeUninit::uninit(); 512];
-    socket.recv_from(&mut answer).map(drop)
+    let mut reply = [std::mem::MaybeUninit::uninit(); 512];
+    socket.recv_from(&mut reply).map(drop)
 }
 
 fn interfaces() -> Vec<Value> {

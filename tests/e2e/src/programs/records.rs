@@ -15,7 +15,7 @@ pub struct Records {
 
 #[derive(Default)]
 struct Inner {
-    seen: Vec<Value>,
+    events: Vec<Value>,
     file: Option<File>,
 }
 
@@ -26,7 +26,7 @@ impl Records {
     /// When the file cannot be opened.
     pub fn with_file(path: Option<&Path>) -> std::io::Result<Self> {
         let file = path.map(|path| OpenOptions::new().create(true).append(true).open(path)).transpose()?;
-        Ok(Self { inner: Arc::new(Mutex::new(Inner { seen: Vec::new(), file })) })
+        Ok(Self { inner: Arc::new(Mutex::new(Inner { events: Vec::new(), file })) })
     }
 
     /// Adds one event. A file that cannot be written is reported on stderr: a test that relies on it then fails.
@@ -37,12 +37,12 @@ impl Records {
         {
             eprintln!("cannot record: {error}");
         }
-        inner.seen.push(event);
+        inner.events.push(event);
     }
 
     /// All events so far.
     #[must_use]
     pub fn all(&self) -> Vec<Value> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).seen.clone()
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner).events.clone()
     }
 }

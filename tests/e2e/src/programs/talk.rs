@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::block_on;
-use super::link::{Duplex, Place};
+use super::link::{Duplex, SocketAddress};
 
 /// Between two looks at a file.
-const LOOK: Duration = Duration::from_millis(20);
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `nova-lab talk`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Where to connect: tcp:<ip>:<port>, unix:<path>, vsock:<cid>:<port>
     #[arg(long)]
-    to: Place,
+    to: SocketAddress,
     /// Deadline of the whole conversation
     #[arg(long, default_value_t = 20_000)]
     timeout_ms: u64,
@@ -51,7 +51,7 @@ pub enum Step {
 
 /// How it went.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct ScriptOutcome {
     /// Whether the connection was made.
     pub connected: bool,
     /// Everything that was read, as text (not UTF-8: replaced).
@@ -73,30 +73,30 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     std::io::stdin().read_to_string(&mut text)?;
     let script: Vec<Step> = serde_json::from_str(&text).context("the script on standard input")?;
     block_on(async move {
-        let outcome = talk(&args.to, &script, Duration::from_millis(args.timeout_ms)).await;
+        let outcome = run_script(&args.to, &script, Duration::from_millis(args.timeout_ms)).await;
         println!("{}", serde_json::to_string(&outcome)?);
         Ok(())
     })
 }
 
 /// Plays `script` over one connection to `to`.
-pub async fn talk(to: &Place, script: &[Step], limit: Duration) -> Outcome {
-    let mut outcome = Outcome { end: "open".into(), ..Outcome::default() };
+pub async fn run_script(to: &SocketAddress, script: &[Step], timeout: Duration) -> ScriptOutcome {
+    let mut outcome = ScriptOutcome { end: "open".into(), ..ScriptOutcome::default() };
     let mut received = Vec::new();
-    let play = async {
+    let run_steps = async {
         let mut stream = to.connect().await?;
         outcome.connected = true;
         for step in script {
-            if one(&mut stream, step, &mut received).await? {
+            if run_step(&mut stream, step, &mut received).await? {
                 outcome.end = "fin".into();
             }
             outcome.steps += 1;
         }
         Ok(())
     };
-    match tokio::time::timeout(limit, play).await {
+    match tokio::time::timeout(timeout, run_steps).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => outcome.end = name_of(&error),
+        Ok(Err(error)) => outcome.end = end_label(&error),
         Err(_) => outcome.end = "timeout".into(),
     }
     outcome.received = String::from_utf8_lossy(&received).into_owned();
@@ -105,7 +105,7 @@ pub async fn talk(to: &Place, script: &[Step], limit: Duration) -> Outcome {
 }
 
 /// Does one step; true when the other side has ended.
-async fn one(stream: &mut Box<dyn Duplex>, step: &Step, received: &mut Vec<u8>) -> std::io::Result<bool> {
+async fn run_step(stream: &mut Box<dyn Duplex>, step: &Step, received: &mut Vec<u8>) -> std::io::Result<bool> {
     match step {
         Step::Send(text) => write(stream, text.as_bytes()).await?,
         Step::SendB64(text) => write(stream, &STANDARD.decode(text).map_err(std::io::Error::other)?).await?,
@@ -114,7 +114,7 @@ async fn one(stream: &mut Box<dyn Duplex>, step: &Step, received: &mut Vec<u8>) 
         Step::MakeFile(path) => std::fs::write(path, "")?,
         Step::WaitForFile(path) => {
             while !path.exists() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(FILE_POLL_INTERVAL).await;
             }
         }
         Step::ReadUntil(text) => {
@@ -142,7 +142,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     haystack.windows(needle.len().max(1)).any(|window| window == needle)
 }
 
-fn name_of(error: &std::io::Error) -> String {
+fn end_label(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionReset => "reset".into(),
         std::io::ErrorKind::UnexpectedEof => "fin".into(),

@@ -47,7 +47,7 @@ pub async fn serve(listener: TcpListener, records: Records) -> anyhow::Result<()
         tokio::spawn(async move {
             records.push(json!({"peer": peer.ip().to_string(), "event": "open"}));
             let mut bytes = 0;
-            let end = match converse(stream, &mut bytes).await {
+            let end = match echo(stream, &mut bytes).await {
                 Ok(()) => "fin".to_owned(),
                 Err(error) => error.to_string(),
             };
@@ -56,7 +56,7 @@ pub async fn serve(listener: TcpListener, records: Records) -> anyhow::Result<()
     }
 }
 
-async fn converse(mut stream: TcpStream, bytes: &mut u64) -> std::io::Result<()> {
+async fn echo(mut stream: TcpStream, bytes: &mut u64) -> std::io::Result<()> {
     stream.write_all(GREETING.as_bytes()).await?;
     let mut buffer = vec![0; 64 * 1024];
     loop {

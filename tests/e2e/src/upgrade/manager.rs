@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use crate::lab::node::Node;
+use crate::lab::node::LabNode;
 use crate::lab::spawn::command;
 
 /// The instances, as the script calls them.
-const NAMES: [&str; 2] = ["a", "b"];
-const POLL: Duration = Duration::from_millis(20);
+const INSTANCE_NAMES: [&str; 2] = ["a", "b"];
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Installs a program for each instance; returns where.
 pub(super) fn install(run_dir: &Path, program: &Path) -> anyhow::Result<Vec<PathBuf>> {
@@ -24,33 +24,33 @@ pub(super) fn install(run_dir: &Path, program: &Path) -> anyhow::Result<Vec<Path
     symlink("../node", run_dir.join("instances/a"))?;
     symlink("../node-b", run_dir.join("instances/b"))?;
     let install = |name| {
-        let path = installed(run_dir, name);
+        let path = install_path(run_dir, name);
         fs::create_dir_all(path.parent().context("a folder")?)?;
         fs::copy(program, &path)?;
         anyhow::Ok(path)
     };
-    NAMES.into_iter().map(install).collect()
+    INSTANCE_NAMES.into_iter().map(install).collect()
 }
 
 pub(super) fn make_executable(path: &Path) -> anyhow::Result<()> {
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
 }
 
-fn installed(run_dir: &Path, name: &str) -> PathBuf {
+fn install_path(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join("installed").join(name).join("nova-supervisor")
 }
 
 /// Runs the script to its end, and does what it orders.
-pub(super) fn upgrade(node: &mut Node, script: &Path, program: &Path) -> anyhow::Result<()> {
-    let run = node.run.display();
-    let order =
-        |what: &str| format!("touch {run}/orders/{what}-% && while [ -e {run}/orders/{what}-% ]; do sleep 0.05; done");
+pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyhow::Result<()> {
+    let run = node.run_dir.display();
+    let request_command =
+        |action: &str| format!("touch {run}/orders/{action}-% && while [ -e {run}/orders/{action}-% ]; do sleep 0.05; done");
     let arguments = [
         ("--config", format!("{run}/instances/%/supervisor.toml")),
         ("--socket", format!("{run}/instances/%/admin.sock")),
-        ("--installed", installed(&node.run, "%").display().to_string()),
-        ("--stop", order("stop")),
-        ("--start", order("start")),
+        ("--installed", install_path(&node.run_dir, "%").display().to_string()),
+        ("--stop", request_command("stop")),
+        ("--start", request_command("start")),
         // The script is in the right namespace already.
         ("--within", "env".to_owned()),
     ];
@@ -58,46 +58,46 @@ pub(super) fn upgrade(node: &mut Node, script: &Path, program: &Path) -> anyhow:
         .into_iter()
         .chain(arguments.into_iter().flat_map(|(option, value)| [option.to_owned(), value]))
         .chain([program.display().to_string()]);
-    let log = node.run.join("logs/upgrade.log");
+    let log = node.run_dir.join("logs/upgrade.log");
     let output = fs::File::create(&log)?;
-    let mut running = command(node.net.node, argv)?
+    let mut child = command(node.net.node, argv)?
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output)
         .spawn()
         .context("the upgrade script")?;
-    let ended = loop {
-        if let Some(status) = running.try_wait()? {
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
             break status;
         }
-        if let Err(error) = obey(node) {
-            running.kill()?;
-            running.wait()?;
+        if let Err(error) = handle_requests(node) {
+            child.kill()?;
+            child.wait()?;
             return Err(error);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     };
-    if !ended.success() {
-        bail!("the upgrade script ended with {ended}:\n{}", fs::read_to_string(log)?);
+    if !status.success() {
+        bail!("the upgrade script ended with {status}:\n{}", fs::read_to_string(log)?);
     }
     Ok(())
 }
 
-fn obey(node: &mut Node) -> anyhow::Result<()> {
-    for (slot, name) in NAMES.into_iter().enumerate() {
-        let (stop, start) = (order_file(node, "stop", name), order_file(node, "start", name));
+fn handle_requests(node: &mut LabNode) -> anyhow::Result<()> {
+    for (slot, name) in INSTANCE_NAMES.into_iter().enumerate() {
+        let (stop, start) = (request_file(node, "stop", name), request_file(node, "start", name));
         let instance = node.supervisors.get_mut(slot).context("two instances")?;
         if stop.exists() {
             instance.stop()?;
             fs::remove_file(stop)?;
         } else if start.exists() {
-            instance.start(&installed(&node.run, name), &node.identities)?;
+            instance.start(&install_path(&node.run_dir, name), &node.identities)?;
             fs::remove_file(start)?;
         }
     }
     Ok(())
 }
 
-fn order_file(node: &Node, what: &str, name: &str) -> PathBuf {
-    node.run.join("orders").join(format!("{what}-{name}"))
+fn request_file(node: &LabNode, action: &str, name: &str) -> PathBuf {
+    node.run_dir.join("orders").join(format!("{action}-{name}"))
 }

@@ -11,12 +11,12 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
 
-use self::calls::Calls;
+use self::calls::BackgroundLoad;
 use crate::lab::identities::Issuer;
-use crate::lab::isolate::{self, Side};
-use crate::lab::node::{Node, Setup, step};
-use crate::lab::stage::{GuestKind, Stage};
-use crate::programs::load::Outcome;
+use crate::lab::isolate::{self, Role};
+use crate::lab::node::{LabNode, NodeOptions, step};
+use crate::lab::stage::{GuestKind, Artifacts};
+use crate::programs::load::LoadOutcome;
 
 /// Arguments of `nova-lab upgrade`.
 #[derive(clap::Args)]
@@ -34,22 +34,22 @@ pub struct Args {
 
 /// What callers got while both instances were replaced, once or more often.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Lost {
+pub struct UpgradeStats {
     /// How often both instances were replaced.
     pub upgrades: u64,
     /// Short requests.
-    pub requests: Outcome,
+    pub requests: LoadOutcome,
     /// Answers that took seconds.
-    pub streams: Outcome,
+    pub streams: LoadOutcome,
 }
 
 /// A run.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Report {
+pub struct UpgradeReport {
     /// From the previous build to this one.
-    pub from_previous: Lost,
+    pub from_previous: UpgradeStats,
     /// From this build to this build.
-    pub from_current: Lost,
+    pub from_current: UpgradeStats,
 }
 
 /// Plays it in namespaces of its own, and prints the report as JSON.
@@ -58,30 +58,30 @@ pub struct Report {
 /// When the stage cannot be set, or the script gives up.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let run_dir = match isolate::enter(GuestKind::Process)? {
-        Side::Outer(code) => return Ok(code),
-        Side::Inner(run_dir) => run_dir,
+        Role::Outer(code) => return Ok(code),
+        Role::Inner(run_dir) => run_dir,
     };
-    let stage = Stage::from_env()?;
-    let previous = args.from.clone().unwrap_or_else(|| stage.host("nova-supervisor"));
-    let previous = program(&run_dir, "previous", &previous)?;
-    let current = program(&run_dir, "current", &stage.host("nova-supervisor"))?;
+    let stage = Artifacts::from_env()?;
+    let previous = args.from.clone().unwrap_or_else(|| stage.binary("nova-supervisor"));
+    let previous = write_wrapper(&run_dir, "previous", &previous)?;
+    let current = write_wrapper(&run_dir, "current", &stage.binary("nova-supervisor"))?;
     let installed = manager::install(&run_dir, &previous)?;
-    let setup = Setup { kind: GuestKind::Process, issuer: Issuer::Dev, programs: &installed, keeps_guests: false };
-    let mut node = Node::start(&stage, &setup, &run_dir)?;
-    let played = play(&mut node, args, &current);
-    if played.is_err() {
-        eprintln!("{}", node.last_words());
+    let setup = NodeOptions { kind: GuestKind::Process, issuer: Issuer::Dev, programs: &installed, keep_guests: false };
+    let mut node = LabNode::start(&stage, &setup, &run_dir)?;
+    let result = run_upgrades(&mut node, args, &current);
+    if result.is_err() {
+        eprintln!("{}", node.log_tails());
     }
-    println!("{}", serde_json::to_string(&played?)?);
+    println!("{}", serde_json::to_string(&result?)?);
     step("taking the node down", || node.stop())?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn play(node: &mut Node, args: &Args, current: &Path) -> anyhow::Result<Report> {
-    let mut report = Report { from_previous: Lost::default(), from_current: Lost::default() };
+fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Result<UpgradeReport> {
+    let mut report = UpgradeReport { from_previous: UpgradeStats::default(), from_current: UpgradeStats::default() };
     step("upgrade from the previous build", || upgrade(node, args, current, &mut report.from_previous))?;
     // From here on, a process that starts has the policy from its own store alone, and the endpoints from the node agent.
-    fs::remove_file(node.run.join("node/bundle.tar.gz"))?;
+    fs::remove_file(node.run_dir.join("node/bundle.tar.gz"))?;
     while report.from_current.requests.answered < args.requests {
         step("upgrade from this build", || upgrade(node, args, current, &mut report.from_current))?;
     }
@@ -89,20 +89,20 @@ fn play(node: &mut Node, args: &Args, current: &Path) -> anyhow::Result<Report> 
 }
 
 /// Replaces both instances, and adds what was lost meanwhile.
-fn upgrade(node: &mut Node, args: &Args, to: &Path, lost: &mut Lost) -> anyhow::Result<()> {
-    let calls = Calls::begin(node)?;
-    let upgraded = manager::upgrade(node, &args.script, to);
-    let (requests, streams) = calls.end()?;
-    upgraded?;
+fn upgrade(node: &mut LabNode, args: &Args, to: &Path, stats: &mut UpgradeStats) -> anyhow::Result<()> {
+    let load = BackgroundLoad::start(node)?;
+    let result = manager::upgrade(node, &args.script, to);
+    let (requests, streams) = load.finish()?;
+    result?;
     ensure!(requests.answered > 0 && streams.answered > 0, "nobody was answered: {requests:?} {streams:?}");
-    lost.upgrades += 1;
-    lost.requests.take(requests);
-    lost.streams.take(streams);
+    stats.upgrades += 1;
+    stats.requests.merge(requests);
+    stats.streams.merge(streams);
     Ok(())
 }
 
 /// A program that can be copied for nothing: the folder of the run is in memory.
-fn program(run_dir: &Path, name: &str, real: &Path) -> anyhow::Result<PathBuf> {
+fn write_wrapper(run_dir: &Path, name: &str, real: &Path) -> anyhow::Result<PathBuf> {
     let path = run_dir.join(name);
     fs::write(&path, format!("#!/bin/sh\nexec '{}' \"$@\"\n", real.display()))?;
     manager::make_executable(&path)?;

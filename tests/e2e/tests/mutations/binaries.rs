@@ -6,17 +6,17 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use super::LIST;
-use super::copy::{CHOSEN, Copy};
+use super::GUARDS_FILE;
+use super::copy::{MUTATION_ENV, WorkspaceCopy};
 
 /// Suites that are built beside the tests of the libraries themselves.
 const SUITES: [&str; 3] = ["integration", "parts", "node"];
 
 /// Seconds that a test may take, beside others and on a busy machine.
-const LONGEST: &str = "300";
+const TEST_TIMEOUT_SECS: &str = "300";
 
 /// All tests that were built.
-pub(crate) struct Binaries(Vec<Test>);
+pub(crate) struct TestBinaries(Vec<Test>);
 
 /// One test.
 pub(crate) struct Test {
@@ -28,15 +28,15 @@ pub(crate) struct Test {
 }
 
 /// How a test ended.
-pub(crate) enum Outcome {
-    Green,
+pub(crate) enum TestOutcome {
+    Passed,
     /// With what it said.
-    Red(String),
+    Failed(String),
 }
 
-impl Binaries {
+impl TestBinaries {
     /// Builds the copy and lists its tests.
-    pub(crate) fn build(copy: &Copy) -> anyhow::Result<Self> {
+    pub(crate) fn build(copy: &WorkspaceCopy) -> anyhow::Result<Self> {
         let mut cargo = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
         // With the whole workspace the crates of others have the features that they are compiled with already.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
@@ -47,18 +47,18 @@ impl Binaries {
         let output = cargo.stderr(Stdio::piped()).output().context("cargo")?;
         let (mut tests, mut errors) = (Vec::new(), String::new());
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            let said: Value = serde_json::from_str(line)?;
-            if said["message"]["level"] == "error" {
-                errors.push_str(said["message"]["rendered"].as_str().unwrap_or_default());
+            let message: Value = serde_json::from_str(line)?;
+            if message["message"]["level"] == "error" {
+                errors.push_str(message["message"]["rendered"].as_str().unwrap_or_default());
             }
-            let built = said["executable"].as_str().filter(|_| said["profile"]["test"] == true);
-            if let Some((binary, manifest)) = built.zip(said["manifest_path"].as_str()) {
+            let executable = message["executable"].as_str().filter(|_| message["profile"]["test"] == true);
+            if let Some((binary, manifest)) = executable.zip(message["manifest_path"].as_str()) {
                 let package = Path::new(manifest).parent().context("a manifest lies in a folder")?;
-                tests.extend(tests_of(&beside_programs(Path::new(binary), copy)?, package)?);
+                tests.extend(list_tests(&link_into_target_dir(Path::new(binary), copy)?, package)?);
             }
         }
         if !errors.is_empty() {
-            bail!("the copy with the switches does not compile: correct `guard` or `without` in {LIST}\n{errors}");
+            bail!("the copy with the switches does not compile: correct `guard` or `without` in {GUARDS_FILE}\n{errors}");
         }
         if !output.status.success() {
             bail!("the copy cannot be built:\n{}", String::from_utf8_lossy(&output.stderr));
@@ -68,15 +68,15 @@ impl Binaries {
 
     /// The one test of this name.
     pub(crate) fn find(&self, name: &str) -> anyhow::Result<&Test> {
-        let is_it =
-            |test: &&Test| test.name.strip_suffix(name).is_some_and(|front| front.is_empty() || front.ends_with("::"));
-        let found: Vec<_> = self.0.iter().filter(is_it).collect();
+        let matches_name =
+            |test: &&Test| test.name.strip_suffix(name).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with("::"));
+        let found: Vec<_> = self.0.iter().filter(matches_name).collect();
         match found.as_slice() {
             [test] => Ok(test),
-            [] => bail!("no test is named {name}: name the one in {LIST} that fails without this guard"),
+            [] => bail!("no test is named {name}: name the one in {GUARDS_FILE} that fails without this guard"),
             several => {
                 let names: Vec<_> = several.iter().map(|test| test.name.as_str()).collect();
-                bail!("several tests are named {name}; write one of these into {LIST}: {}", names.join(", "))
+                bail!("several tests are named {name}; write one of these into {GUARDS_FILE}: {}", names.join(", "))
             }
         }
     }
@@ -84,31 +84,31 @@ impl Binaries {
 
 impl Test {
     /// Runs it, with the guard of a mutation switched off.
-    pub(crate) fn run(&self, mutation: Option<&str>) -> anyhow::Result<Outcome> {
+    pub(crate) fn run(&self, mutation: Option<&str>) -> anyhow::Result<TestOutcome> {
         let mut command = Command::new("timeout");
         command
-            .arg(LONGEST)
+            .arg(TEST_TIMEOUT_SECS)
             .arg(&self.binary)
             .args(["--include-ignored", "--exact", &self.name])
             .current_dir(&self.package);
-        command.env_remove(CHOSEN).envs(mutation.map(|name| (CHOSEN, name)));
+        command.env_remove(MUTATION_ENV).envs(mutation.map(|name| (MUTATION_ENV, name)));
         let output = command.output().context("timeout")?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         match output.status.code() {
-            Some(0) if said.contains("1 passed") => Ok(Outcome::Green),
-            Some(0) => bail!("{} did not run:\n{said}", self.name),
-            Some(124) => bail!("{} has no end after {LONGEST} s", self.name),
-            _ if said.contains(" 1 failed") => Ok(Outcome::Red(said)),
-            _ => bail!("{} ended with {} and no result:\n{said}", self.name, output.status),
+            Some(0) if stdout.contains("1 passed") => Ok(TestOutcome::Passed),
+            Some(0) => bail!("{} did not run:\n{stdout}", self.name),
+            Some(124) => bail!("{} has no end after {TEST_TIMEOUT_SECS} s", self.name),
+            _ if stdout.contains(" 1 failed") => Ok(TestOutcome::Failed(stdout)),
+            _ => bail!("{} ended with {} and no result:\n{stdout}", self.name, output.status),
         }
     }
 }
 
 /// Tests look for programs of the workspace in the folder above their own, and must find those of the copy.
-fn beside_programs(binary: &Path, copy: &Copy) -> anyhow::Result<PathBuf> {
-    let folder = copy.target.join("debug/deps");
-    std::fs::create_dir_all(&folder)?;
-    let linked = folder.join(binary.file_name().context("a file")?);
+fn link_into_target_dir(binary: &Path, copy: &WorkspaceCopy) -> anyhow::Result<PathBuf> {
+    let dir = copy.target.join("debug/deps");
+    std::fs::create_dir_all(&dir)?;
+    let linked = dir.join(binary.file_name().context("a file")?);
     if linked != binary {
         let _ = std::fs::remove_file(&linked);
         std::fs::hard_link(binary, &linked)?;
@@ -116,7 +116,7 @@ fn beside_programs(binary: &Path, copy: &Copy) -> anyhow::Result<PathBuf> {
     Ok(linked)
 }
 
-fn tests_of(binary: &Path, package: &Path) -> anyhow::Result<Vec<Test>> {
+fn list_tests(binary: &Path, package: &Path) -> anyhow::Result<Vec<Test>> {
     let output = Command::new(binary).args(["--list", "--format", "terse"]).output()?;
     let list = String::from_utf8_lossy(&output.stdout).into_owned();
     let names = list.lines().filter_map(|line| line.strip_suffix(": test"));

@@ -14,15 +14,15 @@ use anyhow::{anyhow, bail};
 use libtest_mimic::{Arguments, Failed, Trial};
 use serde::Deserialize;
 
-use self::binaries::{Binaries, Outcome};
-use self::copy::Copy;
+use self::binaries::{TestBinaries, TestOutcome};
+use self::copy::WorkspaceCopy;
 
 /// The list, for messages.
-const LIST: &str = "tests/e2e/tests/mutations/guards.toml";
+const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct List {
+struct GuardsFile {
     mutation: Vec<Mutation>,
 }
 
@@ -41,32 +41,32 @@ struct Mutation {
 }
 
 static MUTATIONS: LazyLock<Vec<Mutation>> =
-    LazyLock::new(|| toml::from_str::<List>(&copy::read(LIST).expect(LIST)).expect(LIST).mutation);
+    LazyLock::new(|| toml::from_str::<GuardsFile>(&copy::read(GUARDS_FILE).expect(GUARDS_FILE)).expect(GUARDS_FILE).mutation);
 
 /// Built by the first mutation that runs.
-static BINARIES: LazyLock<anyhow::Result<Binaries>> = LazyLock::new(|| Binaries::build(&Copy::make(&MUTATIONS)?));
+static BINARIES: LazyLock<anyhow::Result<TestBinaries>> = LazyLock::new(|| TestBinaries::build(&WorkspaceCopy::create(&MUTATIONS)?));
 
 fn main() -> ExitCode {
-    let failed = |error| Failed::from(format!("{error:#}"));
-    let mut trials = vec![Trial::test("every_mutation_applies", move || copy::check(&MUTATIONS).map_err(failed))];
+    let to_failure = |error| Failed::from(format!("{error:#}"));
+    let mut trials = vec![Trial::test("every_mutation_applies", move || copy::check(&MUTATIONS).map_err(to_failure))];
     trials.extend(MUTATIONS.iter().map(|mutation| {
-        Trial::test(&mutation.name, move || turns_red(mutation).map_err(failed))
+        Trial::test(&mutation.name, move || check_mutation_is_caught(mutation).map_err(to_failure))
             .with_kind("mutations: needs a second build")
             .with_ignored_flag(true)
     }));
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-fn turns_red(mutation: &Mutation) -> anyhow::Result<()> {
+fn check_mutation_is_caught(mutation: &Mutation) -> anyhow::Result<()> {
     let binaries = BINARIES.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let test = binaries.find(&mutation.test)?;
-    if let Outcome::Red(output) = test.run(None)? {
+    if let TestOutcome::Failed(output) = test.run(None)? {
         bail!("{} fails with every guard in its place, so it says nothing:\n{output}", mutation.test);
     }
     match test.run(Some(&mutation.name))? {
-        Outcome::Red(_) => Ok(()),
-        Outcome::Green => bail!(
-            "{} passes without the guard `{}`: write a test that does not, or choose another one, and name it in {LIST}",
+        TestOutcome::Failed(_) => Ok(()),
+        TestOutcome::Passed => bail!(
+            "{} passes without the guard `{}`: write a test that does not, or choose another one, and name it in {GUARDS_FILE}",
             mutation.test,
             mutation.guard
         ),

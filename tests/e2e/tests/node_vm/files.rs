@@ -7,12 +7,12 @@ use std::process::Command;
 use nova_e2e::lab::files::{A, Workload, X};
 use nova_e2e::lab::pki::Ca;
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::world::STRIPE_HOST;
 use nova_e2e::node_vm;
 
 /// Those that the node reads.
-pub(crate) const NAMES: [&str; 5] =
+pub(crate) const FILE_NAMES: [&str; 5] =
     ["placements.yaml", "supervisor.toml", "bundle.tar.gz", "keys.json", node_vm::STRIPE_IDENTITY];
 
 /// Those of the demo that two workloads need.
@@ -81,19 +81,19 @@ socket = "/run/node/admin.sock"
 "#;
 
 /// Writes them into `folder`, the policy signed.
-pub(crate) fn make(stage: &Stage, folder: &Path) -> anyhow::Result<()> {
-    fs::write(folder.join("placements.yaml"), placements())?;
-    fs::write(folder.join("supervisor.toml"), SUPERVISOR)?;
-    fs::write(folder.join("rules.yaml"), RULES)?;
+pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
+    fs::write(dir.join("placements.yaml"), placements())?;
+    fs::write(dir.join("supervisor.toml"), SUPERVISOR)?;
+    fs::write(dir.join("rules.yaml"), RULES)?;
     let stripe = Ca::new("stripe", None)?;
-    fs::write(folder.join("stripe-ca.pem"), stripe.certificate())?;
-    fs::write(folder.join(node_vm::STRIPE_IDENTITY), stripe.leaf(None, Some(STRIPE_HOST))?)?;
-    let policy = |words: &str| {
-        let mut command = Command::new(stage.host("nova-policy"));
-        run(command.current_dir(folder).args(words.split(' '))).map(drop)
+    fs::write(dir.join("stripe-ca.pem"), stripe.certificate())?;
+    fs::write(dir.join(node_vm::STRIPE_IDENTITY), stripe.leaf(None, Some(STRIPE_HOST))?)?;
+    let nova_policy = |args: &str| {
+        let mut command = Command::new(stage.binary("nova-policy"));
+        run(command.current_dir(dir).args(args.split(' '))).map(drop)
     };
-    policy("keygen --key-id k1 --output key.pem --public keys.json")?;
-    policy(
+    nova_policy("keygen --key-id k1 --output key.pem --public keys.json")?;
+    nova_policy(
         "bundle build --rules rules.yaml --workloads placements.yaml --node node-1 --key key.pem --key-id k1 --output bundle.tar.gz",
     )
 }

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use nova_e2e::lab::stage::Stage;
-use nova_e2e::node_vm::{FILES, GUEST_PROGRAMS, PROGRAMS};
+use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::node_vm::{CONFIG_DIR, GUEST_BIN_DIR, BIN_DIR};
 use nova_images::cpio::Archive;
 use nova_images::{add_modules, add_program};
 
@@ -16,14 +16,14 @@ const INIT: &str = include_str!("init.sh");
 /// Where nova-agent looks for it.
 const BUSYBOX: &str = "/bin/busybox";
 /// Makes the networks; busybox has no links between namespaces.
-const IP_FOLDERS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/bin"];
+const IP_DIRS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/bin"];
 /// What prints a program's libraries, which nova-agent asks for; the real one wants another shell.
 const LDD: &str = "#!/bin/sh\nexec /lib64/ld-linux-x86-64.so.2 --list \"$1\"\n";
 /// Where QEMU keeps its emulator, if that is a module.
-const EMULATOR: &str = "/usr/lib/x86_64-linux-gnu/qemu/accel-tcg-x86_64.so";
+const TCG_MODULE: &str = "/usr/lib/x86_64-linux-gnu/qemu/accel-tcg-x86_64.so";
 /// What QEMU needs for a microVM, and the folders that may have it.
 const FIRMWARE: [&str; 2] = ["bios-microvm.bin", "linuxboot_dma.bin"];
-const FIRMWARE_FOLDERS: [&str; 2] = ["/usr/share/qemu", "/usr/share/seabios"];
+const FIRMWARE_DIRS: [&str; 2] = ["/usr/share/qemu", "/usr/share/seabios"];
 /// Those that guests load as well, those that serve their vsock, and the links between namespaces.
 const MODULES: [&str; 11] = [
     "veth",
@@ -40,23 +40,23 @@ const MODULES: [&str; 11] = [
 ];
 
 /// Writes it to `file`; `folder` has the node's files.
-pub(crate) fn build(stage: &Stage, folder: &Path, file: &Path) -> anyhow::Result<()> {
+pub(crate) fn build(stage: &Artifacts, dir: &Path, file: &Path) -> anyhow::Result<()> {
     let mut archive = Archive::default();
     for empty in ["proc", "sys", "run", "var", "etc"] {
-        archive.folder(empty, 0o755);
+        archive.dir(empty, 0o755);
     }
-    archive.folder("tmp", 0o1777);
+    archive.dir("tmp", 0o1777);
     archive.character_device("dev/console", 0o600, 5, 1);
     archive.character_device("dev/null", 0o666, 1, 3);
     archive.file("init", 0o755, INIT);
     archive.file("usr/bin/ldd", 0o755, LDD);
-    add_program(&mut archive, Path::new(BUSYBOX), inside(BUSYBOX))?;
+    add_program(&mut archive, Path::new(BUSYBOX), archive_path(BUSYBOX))?;
     archive.link("bin/sh", "busybox");
-    let ip = IP_FOLDERS.map(|folder| Path::new(folder).join("ip")).into_iter().find(|ip| ip.is_file());
+    let ip = IP_DIRS.map(|dir| Path::new(dir).join("ip")).into_iter().find(|ip| ip.is_file());
     add_program(&mut archive, &ip.context("no ip: install iproute2")?, "usr/bin/ip")?;
     add_our_programs(&mut archive, stage)?;
-    for name in files::NAMES {
-        archive.file(&format!("{}/{name}", inside(FILES)), 0o644, fs::read(folder.join(name))?);
+    for name in files::FILE_NAMES {
+        archive.file(&format!("{}/{name}", archive_path(CONFIG_DIR)), 0o644, fs::read(dir.join(name))?);
     }
     add_qemu(&mut archive, stage.qemu.as_deref().context("no QEMU")?)?;
     add_kernel(&mut archive, stage)?;
@@ -65,43 +65,43 @@ pub(crate) fn build(stage: &Stage, folder: &Path, file: &Path) -> anyhow::Result
     std::io::Write::flush(&mut out).context("the image")
 }
 
-fn add_our_programs(archive: &mut Archive, stage: &Stage) -> anyhow::Result<()> {
+fn add_our_programs(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
     for program in ["nova-supervisor", "nova-agent", "nova-lab"] {
-        add_program(archive, &stage.host(program), &format!("{}/{program}", inside(PROGRAMS)))?;
+        add_program(archive, &stage.binary(program), &format!("{}/{program}", archive_path(BIN_DIR)))?;
     }
     for program in ["nova-init", "nova-relay"] {
-        add_program(archive, &stage.host(program), &format!("{}/{program}", inside(GUEST_PROGRAMS)))?;
+        add_program(archive, &stage.binary(program), &format!("{}/{program}", archive_path(GUEST_BIN_DIR)))?;
     }
-    archive.link(&format!("{}/nova-lab", inside(GUEST_PROGRAMS)), "../nova-lab");
+    archive.link(&format!("{}/nova-lab", archive_path(GUEST_BIN_DIR)), "../nova-lab");
     Ok(())
 }
 
 fn add_qemu(archive: &mut Archive, qemu: &Path) -> anyhow::Result<()> {
     add_program(archive, qemu, "usr/bin/qemu-system-x86_64")?;
-    if let Ok(emulator) = fs::read(EMULATOR) {
-        archive.file(inside(EMULATOR), 0o644, emulator);
+    if let Ok(emulator) = fs::read(TCG_MODULE) {
+        archive.file(archive_path(TCG_MODULE), 0o644, emulator);
     }
     for name in FIRMWARE {
-        let found = FIRMWARE_FOLDERS.iter().find_map(|folder| fs::read(Path::new(folder).join(name)).ok());
+        let found = FIRMWARE_DIRS.iter().find_map(|dir| fs::read(Path::new(dir).join(name)).ok());
         archive.file(&format!("usr/share/qemu/{name}"), 0o644, found.with_context(|| format!("no {name}"))?);
     }
     Ok(())
 }
 
 /// Where nova-agent finds kernel and modules by itself.
-fn add_kernel(archive: &mut Archive, stage: &Stage) -> anyhow::Result<()> {
+fn add_kernel(archive: &mut Archive, stage: &Artifacts) -> anyhow::Result<()> {
     let kernel = stage.kernel.as_deref().context("no kernel")?;
     let modules = stage.modules.as_deref().context("no modules")?;
     let name = |path: &Path| path.file_name().map(|name| PathBuf::from(name).display().to_string()).context("a name");
     archive.file(&format!("boot/{}", name(kernel)?), 0o644, fs::read(kernel)?);
-    let place = format!("lib/modules/{}", name(modules)?);
-    add_modules(archive, modules, &MODULES, &format!("{place}/kernel"))?;
+    let modules_dir = format!("lib/modules/{}", name(modules)?);
+    add_modules(archive, modules, &MODULES, &format!("{modules_dir}/kernel"))?;
     let built_in = fs::read(modules.join("modules.builtin")).unwrap_or_default();
-    archive.file(&format!("{place}/modules.builtin"), 0o644, built_in);
+    archive.file(&format!("{modules_dir}/modules.builtin"), 0o644, built_in);
     Ok(())
 }
 
 /// A path of the machine as the archive names it.
-fn inside(path: &str) -> &str {
+fn archive_path(path: &str) -> &str {
     path.trim_start_matches('/')
 }

@@ -6,37 +6,37 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use nova_e2e::lab::stage::Stage;
-use nova_e2e::node_vm::PERMISSION;
+use nova_e2e::lab::stage::Artifacts;
+use nova_e2e::node_vm::CMDLINE_FLAG;
 
 /// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
-const DEADLINE: Duration = Duration::from_secs(2700);
-const POLL: Duration = Duration::from_millis(100);
+const RUN_TIMEOUT: Duration = Duration::from_secs(2700);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Boots it, waits until it ends, and returns what stood on its console.
-pub(crate) fn run(stage: &Stage, initrd: &Path, serial: &Path) -> anyhow::Result<String> {
+pub(crate) fn run(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Result<String> {
     let start = Instant::now();
     let mut qemu = Qemu::start(stage, initrd, serial)?;
-    let ended = loop {
+    let exited = loop {
         match qemu.0.try_wait()? {
             Some(_) => break true,
-            None if start.elapsed() > DEADLINE => break false,
-            None => std::thread::sleep(POLL),
+            None if start.elapsed() > RUN_TIMEOUT => break false,
+            None => std::thread::sleep(POLL_INTERVAL),
         }
     };
     let text = fs::read(serial).unwrap_or_default();
     let console = String::from_utf8_lossy(&text).replace('\r', "");
     println!("the machine ran for {:.0} s", start.elapsed().as_secs_f64());
-    if ended { Ok(console) } else { bail!("it did not end within {DEADLINE:?}; its console:\n{console}") }
+    if exited { Ok(console) } else { bail!("it did not end within {RUN_TIMEOUT:?}; its console:\n{console}") }
 }
 
 /// A running QEMU. Dropping it kills it, and so does our own end.
 struct Qemu(Child);
 
 impl Qemu {
-    fn start(stage: &Stage, initrd: &Path, serial: &Path) -> anyhow::Result<Self> {
+    fn start(stage: &Artifacts, initrd: &Path, serial: &Path) -> anyhow::Result<Self> {
         // A busy host is too late for the kernel's check of its timer, which then panics.
-        let line = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {PERMISSION}");
+        let cmdline = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {CMDLINE_FLAG}");
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL"])
             .arg(stage.qemu.as_deref().context("no QEMU")?)
@@ -46,7 +46,7 @@ impl Qemu {
             // real-time clock, a slow host makes the nested guests many times slower, and they miss the
             // supervisor's deadlines.
             .args(["-icount", "shift=0,sleep=off"])
-            .args(["-append", &line, "-serial"])
+            .args(["-append", &cmdline, "-serial"])
             .arg(format!("file:{}", serial.display()))
             .arg("-kernel")
             .arg(stage.kernel.as_deref().context("no kernel")?)

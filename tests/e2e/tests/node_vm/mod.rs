@@ -11,7 +11,7 @@ mod image;
 mod machine;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::node_vm;
 
 use crate::scenario::check_all;
@@ -19,33 +19,33 @@ use crate::scenario::check_all;
 #[test]
 #[ignore = "node-vm: needs root, QEMU and a release build"]
 fn guests_on_kernel_vsock() -> anyhow::Result<()> {
-    let found = play()?;
-    println!("{}", found.console);
-    check_all(node_vm::names().iter().map(|name| (name, result(name, &found))))
+    let output = run_vm()?;
+    println!("{}", output.console);
+    check_all(node_vm::check_names().iter().map(|name| (name, check_result(name, &output))))
 }
 
 /// What the machine said.
-struct Found {
-    checks: Vec<node_vm::Check>,
+struct VmOutput {
+    checks: Vec<node_vm::CheckResult>,
     console: String,
 }
 
-fn play() -> anyhow::Result<Found> {
-    let folder = tempfile::tempdir()?;
-    let stage = Stage::from_env()?;
+fn run_vm() -> anyhow::Result<VmOutput> {
+    let dir = tempfile::tempdir()?;
+    let stage = Artifacts::from_env()?;
     let stage =
-        &Stage { bins: stage.optimized.clone().context("no release build; run `cargo xtask test --all`")?, ..stage };
-    files::make(stage, folder.path()).context("the node's files")?;
-    let initrd = folder.path().join("initrd.cpio");
-    image::build(stage, folder.path(), &initrd).context("the machine's image")?;
-    let console = machine::run(stage, &initrd, &folder.path().join("serial.log"))?;
+        &Artifacts { bins: stage.optimized.clone().context("no release build; run `cargo xtask test --all`")?, ..stage };
+    files::write_all(stage, dir.path()).context("the node's files")?;
+    let initrd = dir.path().join("initrd.cpio");
+    image::build(stage, dir.path(), &initrd).context("the machine's image")?;
+    let console = machine::run(stage, &initrd, &dir.path().join("serial.log"))?;
     // Others speak on the console too: a check's object ends its line, but need not begin it.
     let parse = |line: &str| serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok();
-    Ok(Found { checks: console.lines().filter_map(parse).collect(), console })
+    Ok(VmOutput { checks: console.lines().filter_map(parse).collect(), console })
 }
 
-fn result(name: &str, found: &Found) -> anyhow::Result<()> {
-    let check = found.checks.iter().find(|check| check.check == name).context("did not run")?;
+fn check_result(name: &str, output: &VmOutput) -> anyhow::Result<()> {
+    let check = output.checks.iter().find(|check| check.check == name).context("did not run")?;
     ensure!(check.ok, "{}", check.detail);
     Ok(())
 }

@@ -9,33 +9,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Source;
 
 /// File to the files that it uses, each with the names that it takes.
-pub(crate) type Arrows = BTreeMap<String, BTreeMap<String, String>>;
+pub(crate) type ImportGraph = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The arrows between the files of a crate.
-pub(crate) fn arrows(sources: &[Source]) -> Arrows {
+pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
     // Programs beside a library are crates of their own.
     let is_lib = sources.iter().any(|source| source.module == "lib");
-    let of_crate = |source: &&Source| source.module != "bin" && !(is_lib && source.module == "main");
-    let files: Files<'_> = sources.iter().filter(of_crate).map(|source| (source.parts(), File::read(source))).collect();
-    let mut arrows = Arrows::new();
+    let is_in_crate = |source: &&Source| source.module != "bin" && !(is_lib && source.module == "main");
+    let files: Files<'_> = sources.iter().filter(is_in_crate).map(|source| (source.module_path(), File::read(source))).collect();
+    let mut graph = ImportGraph::new();
     for (module, file) in &files {
-        for path in file.named(module) {
-            let to = home(&files, &path, &mut BTreeSet::new());
+        for path in file.used_paths(module) {
+            let to = defining_module(&files, &path, &mut BTreeSet::new());
             if !module.starts_with(to) {
-                let taken = path.get(to.len()).map_or("its items", String::as_str);
-                let uses = arrows.entry(file.shown.to_owned()).or_default();
-                uses.entry(files[to].shown.to_owned()).or_insert_with(|| taken.to_owned());
+                let item = path.get(to.len()).map_or("its items", String::as_str);
+                let uses = graph.entry(file.display_path.to_owned()).or_default();
+                uses.entry(files[to].display_path.to_owned()).or_insert_with(|| item.to_owned());
             }
         }
     }
-    arrows
+    graph
 }
 
 /// By module: `net`, `stream`.
 type Files<'a> = BTreeMap<&'a [String], File<'a>>;
 
 struct File<'a> {
-    shown: &'a str,
+    display_path: &'a str,
     tokens: Vec<&'a str>,
     paths: Vec<Path<'a>>,
     /// Names of its submodules in files of their own.
@@ -46,41 +46,41 @@ struct File<'a> {
 struct Path<'a> {
     names: Vec<&'a str>,
     /// What a `use` calls it.
-    called: &'a str,
-    how: How,
+    binding: &'a str,
+    kind: PathKind,
 }
 
 #[derive(PartialEq, Eq, Clone, Copy)]
-enum How {
-    Named,
+enum PathKind {
+    Referenced,
     Imported,
-    HandedOn,
+    Reexported,
 }
 
 impl<'a> File<'a> {
     fn read(source: &'a Source) -> Self {
         let tokens = tokens(&source.code);
-        let submodules = tokens.windows(3).filter(|three| three[0] == "mod" && three[2] == ";").map(|three| three[1]);
-        Self { shown: &source.path, submodules: submodules.collect(), paths: paths(&tokens), tokens }
+        let submodules = tokens.windows(3).filter(|window| window[0] == "mod" && window[2] == ";").map(|window| window[1]);
+        Self { display_path: &source.path, submodules: submodules.collect(), paths: paths(&tokens), tokens }
     }
 
     /// Everything of its own crate that it takes, as paths from the crate's root.
-    fn named(&self, module: &[String]) -> Vec<Vec<String>> {
+    fn used_paths(&self, module: &[String]) -> Vec<Vec<String>> {
         let mut found = Vec::new();
         for path in &self.paths {
             let Some(from_root) = self.absolute(module, path) else { continue };
-            match path.how {
-                How::Named => found.push(from_root),
-                How::HandedOn if !self.uses_itself(path.called) => {}
-                How::HandedOn | How::Imported => {
+            match path.kind {
+                PathKind::Referenced => found.push(from_root),
+                PathKind::Reexported if !self.is_used_locally(path.binding) => {}
+                PathKind::Reexported | PathKind::Imported => {
                     // Of an imported module it takes what it names of it.
-                    let of_it =
-                        self.paths.iter().filter(|other| other.names.len() > 1 && other.names[0] == path.called);
-                    let before = found.len();
-                    found.extend(of_it.map(|other| {
+                    let members =
+                        self.paths.iter().filter(|other| other.names.len() > 1 && other.names[0] == path.binding);
+                    let len_before = found.len();
+                    found.extend(members.map(|other| {
                         from_root.iter().cloned().chain(other.names[1..].iter().map(ToString::to_string)).collect()
                     }));
-                    if found.len() == before {
+                    if found.len() == len_before {
                         found.push(from_root);
                     }
                 }
@@ -89,49 +89,49 @@ impl<'a> File<'a> {
         found
     }
 
-    fn uses_itself(&self, name: &str) -> bool {
+    fn is_used_locally(&self, name: &str) -> bool {
         self.tokens.iter().filter(|token| **token == name).count() > 1
     }
 
     fn defines(&self, name: &str) -> bool {
         let kinds = ["fn", "struct", "enum", "trait", "type", "const", "static", "mod"];
-        self.tokens.windows(2).any(|two| kinds.contains(&two[0]) && two[1] == name)
+        self.tokens.windows(2).any(|window| kinds.contains(&window[0]) && window[1] == name)
     }
 
     /// `None`: another crate's, or a name of this file.
     fn absolute(&self, module: &[String], path: &Path<'_>) -> Option<Vec<String>> {
-        let own = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let to_owned = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
         let (first, rest) = path.names.split_first()?;
         let up = path.names.iter().take_while(|name| **name == "super").count();
         match *first {
             _ if path.names.len() == 1 => None,
-            "crate" => Some(own(rest)),
-            "self" => Some([module, &own(rest)].concat()),
-            "super" => Some([&module[..module.len().checked_sub(up)?], &own(&path.names[up..])].concat()),
-            name if self.submodules.contains(name) => Some([module, &own(&path.names)].concat()),
+            "crate" => Some(to_owned(rest)),
+            "self" => Some([module, &to_owned(rest)].concat()),
+            "super" => Some([&module[..module.len().checked_sub(up)?], &to_owned(&path.names[up..])].concat()),
+            name if self.submodules.contains(name) => Some([module, &to_owned(&path.names)].concat()),
             _ => None,
         }
     }
 }
 
 /// The file that defines what a path names. What another file hands on is looked for where that takes it from.
-fn home<'a>(files: &Files<'a>, path: &[String], seen: &mut BTreeSet<Vec<String>>) -> &'a [String] {
+fn defining_module<'a>(files: &Files<'a>, path: &[String], visited: &mut BTreeSet<Vec<String>>) -> &'a [String] {
     let (module, file) = (0..=path.len())
         .rev()
         .find_map(|length| files.get_key_value(&path[..length]))
         .expect("a crate has a root, which every path begins with");
-    let Some(name) = path.get(module.len()).filter(|_| seen.insert(path.to_vec())) else { return module };
-    for handed in file.paths.iter().filter(|other| other.how != How::Named) {
-        let Some(mut from) = file.absolute(module, handed) else { continue };
-        if handed.called == "*" {
+    let Some(name) = path.get(module.len()).filter(|_| visited.insert(path.to_vec())) else { return module };
+    for import in file.paths.iter().filter(|other| other.kind != PathKind::Referenced) {
+        let Some(mut from) = file.absolute(module, import) else { continue };
+        if import.binding == "*" {
             from.pop();
             from.push(name.clone());
-        } else if handed.called != name {
+        } else if import.binding != name {
             continue;
         }
         from.extend_from_slice(&path[module.len() + 1..]);
-        let found = home(files, &from, seen);
-        if handed.called != "*" || files[found].defines(name) {
+        let found = defining_module(files, &from, visited);
+        if import.binding != "*" || files[found].defines(name) {
             return found;
         }
     }
@@ -139,11 +139,11 @@ fn home<'a>(files: &Files<'a>, path: &[String], seen: &mut BTreeSet<Vec<String>>
 }
 
 fn tokens(code: &str) -> Vec<&str> {
-    let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let mut tokens = Vec::new();
     let mut rest = code.trim_start();
     while let Some(first) = rest.chars().next() {
-        let length = match rest.find(|letter| !is_word(letter)) {
+        let length = match rest.find(|c| !is_word(c)) {
             _ if rest.starts_with("::") => 2,
             Some(0) => first.len_utf8(),
             Some(length) => length,
@@ -157,51 +157,51 @@ fn tokens(code: &str) -> Vec<&str> {
 
 fn paths<'a>(tokens: &[&'a str]) -> Vec<Path<'a>> {
     let mut found = Vec::new();
-    let mut at = 0;
-    while at < tokens.len() {
-        let before = at.checked_sub(1).map_or("", |before| tokens[before]);
-        if tokens[at] == "use" {
+    let mut pos = 0;
+    while pos < tokens.len() {
+        let previous = pos.checked_sub(1).map_or("", |previous| tokens[previous]);
+        if tokens[pos] == "use" {
             // `pub use`, `pub(crate) use`.
-            let how = if ["pub", ")"].contains(&before) { How::HandedOn } else { How::Imported };
-            at = tree(tokens, at + 1, &[], how, &mut found);
-        } else if is_name(tokens[at]) && ![".", "::"].contains(&before) {
-            at = tree(tokens, at, &[], How::Named, &mut found);
+            let kind = if ["pub", ")"].contains(&previous) { PathKind::Reexported } else { PathKind::Imported };
+            pos = parse_path_tree(tokens, pos + 1, &[], kind, &mut found);
+        } else if is_identifier(tokens[pos]) && ![".", "::"].contains(&previous) {
+            pos = parse_path_tree(tokens, pos, &[], PathKind::Referenced, &mut found);
         } else {
-            at += 1;
+            pos += 1;
         }
     }
     found
 }
 
 /// Reads one path, or the group at its end, and says where it is over.
-fn tree<'a>(tokens: &[&'a str], mut at: usize, before: &[&'a str], how: How, found: &mut Vec<Path<'a>>) -> usize {
-    let token = |at: usize| tokens.get(at).copied().unwrap_or_default();
-    let mut names = before.to_vec();
-    while is_name(token(at)) || token(at) == "*" {
-        names.push(token(at));
-        at += 1;
-        if token(at) == "::" && (is_name(token(at + 1)) || ["*", "{"].contains(&token(at + 1))) {
-            at += 1;
+fn parse_path_tree<'a>(tokens: &[&'a str], mut pos: usize, prefix: &[&'a str], kind: PathKind, found: &mut Vec<Path<'a>>) -> usize {
+    let token = |pos: usize| tokens.get(pos).copied().unwrap_or_default();
+    let mut names = prefix.to_vec();
+    while is_identifier(token(pos)) || token(pos) == "*" {
+        names.push(token(pos));
+        pos += 1;
+        if token(pos) == "::" && (is_identifier(token(pos + 1)) || ["*", "{"].contains(&token(pos + 1))) {
+            pos += 1;
             continue;
         }
-        let renamed = token(at) == "as" && how != How::Named;
+        let renamed = token(pos) == "as" && kind != PathKind::Referenced;
         if names.last() == Some(&"self") && names.len() > 1 {
             names.pop();
         }
-        let called = if renamed { token(at + 1) } else { names.last().copied().unwrap_or_default() };
-        found.push(Path { names, called, how });
-        return if renamed { at + 2 } else { at };
+        let binding = if renamed { token(pos + 1) } else { names.last().copied().unwrap_or_default() };
+        found.push(Path { names, binding, kind });
+        return if renamed { pos + 2 } else { pos };
     }
-    if token(at) != "{" {
-        return at;
+    if token(pos) != "{" {
+        return pos;
     }
-    at += 1;
-    while at < tokens.len() && token(at) != "}" {
-        at = if token(at) == "," { at + 1 } else { tree(tokens, at, &names, how, found).max(at + 1) };
+    pos += 1;
+    while pos < tokens.len() && token(pos) != "}" {
+        pos = if token(pos) == "," { pos + 1 } else { parse_path_tree(tokens, pos, &names, kind, found).max(pos + 1) };
     }
-    at + 1
+    pos + 1
 }
 
-fn is_name(token: &str) -> bool {
+fn is_identifier(token: &str) -> bool {
     token.starts_with(|first: char| first.is_alphabetic() || first == '_')
 }

@@ -14,41 +14,41 @@ pub(crate) struct Source {
     /// Its code.
     pub(crate) code: String,
     /// Its module: `dial` for `src/dial.rs` and `src/dial/mod.rs`, `dial`, `http` for `src/dial/http.rs`, nothing for the root.
-    parts: Vec<String>,
+    module_path: Vec<String>,
 }
 
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
-        let inside = path.split_once("src/").map_or(path, |(_, inside)| inside);
-        let mut parts: Vec<String> =
-            inside.trim_end_matches(".rs").trim_end_matches("/mod").split('/').map(str::to_owned).collect();
-        let module = parts[0].clone();
-        parts.retain(|part| !["lib", "main"].contains(&part.as_str()));
-        Self { path: path.to_owned(), module, code: code_of(text), parts }
+        let relative = path.split_once("src/").map_or(path, |(_, relative)| relative);
+        let mut module_path: Vec<String> =
+            relative.trim_end_matches(".rs").trim_end_matches("/mod").split('/').map(str::to_owned).collect();
+        let module = module_path[0].clone();
+        module_path.retain(|part| !["lib", "main"].contains(&part.as_str()));
+        Self { path: path.to_owned(), module, code: strip_comments_and_tests(text), module_path }
     }
 
     /// The names of its module.
-    pub(crate) fn parts(&self) -> &[String] {
-        &self.parts
+    pub(crate) fn module_path(&self) -> &[String] {
+        &self.module_path
     }
 
     /// Whether this path begins with the file's module, or a part of it, and the rest stands in the file.
     pub(crate) fn defines(&self, path: &[&str]) -> bool {
-        let same = self.parts.iter().zip(path).take_while(|(own, asked)| own == *asked).count();
-        let is_own = same > 0 && same == self.parts.len();
+        let common_len = self.module_path.iter().zip(path).take_while(|(own, segment)| own == *segment).count();
+        let is_own = common_len > 0 && common_len == self.module_path.len();
         let is_type = path[0].starts_with(|first: char| first.is_uppercase());
-        (is_own || is_type) && path[same..].iter().all(|name| names_after(&self.code, name))
+        (is_own || is_type) && path[common_len..].iter().all(|name| contains_token(&self.code, name))
     }
 
     /// Top-level modules of the same crate that this file names.
     pub(crate) fn uses(&self) -> BTreeSet<String> {
-        let to_root = "super::".repeat(self.parts.len());
+        let to_root = "super::".repeat(self.module_path.len());
         let mut found = BTreeSet::new();
         for start in ["crate::", &to_root].into_iter().filter(|start| !start.is_empty()) {
-            for (at, _) in self.code.match_indices(start) {
-                if !self.code[..at].ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')
+            for (offset, _) in self.code.match_indices(start) {
+                if !self.code[..offset].ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':')
                 {
-                    found.extend(first_names(&self.code[at + start.len()..]));
+                    found.extend(first_segments(&self.code[offset + start.len()..]));
                 }
             }
         }
@@ -57,18 +57,18 @@ impl Source {
 }
 
 /// The name at the start of `rest`, or all first names of a `{a::b, c}` group.
-fn first_names(rest: &str) -> Vec<String> {
-    let Some(group) = rest.strip_prefix('{') else { return name(rest).into_iter().collect() };
-    let (mut names, mut depth, mut fresh) = (Vec::new(), 0, true);
-    for (at, letter) in group.char_indices() {
-        match letter {
+fn first_segments(rest: &str) -> Vec<String> {
+    let Some(group) = rest.strip_prefix('{') else { return leading_module_name(rest).into_iter().collect() };
+    let (mut names, mut depth, mut at_path_start) = (Vec::new(), 0, true);
+    for (offset, c) in group.char_indices() {
+        match c {
             '{' => depth += 1,
             '}' if depth == 0 => break,
             '}' => depth -= 1,
-            ',' if depth == 0 => fresh = true,
-            letter if fresh && letter.is_alphabetic() => {
-                names.extend(name(&group[at..]));
-                fresh = false;
+            ',' if depth == 0 => at_path_start = true,
+            c if at_path_start && c.is_alphabetic() => {
+                names.extend(leading_module_name(&group[offset..]));
+                at_path_start = false;
             }
             _ => {}
         }
@@ -77,18 +77,18 @@ fn first_names(rest: &str) -> Vec<String> {
 }
 
 /// A module's name; types and constants of the crate root begin with a capital and are none.
-fn name(text: &str) -> Option<String> {
-    let name: String = text.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect();
+fn leading_module_name(text: &str) -> Option<String> {
+    let name: String = text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
     name.starts_with(|first: char| first.is_ascii_lowercase()).then_some(name).filter(|name| name != "super")
 }
 
 /// Whether `token` stands in `code` as itself, not as the end of a longer name.
-pub(crate) fn names_after(code: &str, token: &str) -> bool {
+pub(crate) fn contains_token(code: &str, token: &str) -> bool {
     code.match_indices(token)
-        .any(|(at, _)| !code[..at].ends_with(|before: char| before.is_alphanumeric() || before == '_'))
+        .any(|(offset, _)| !code[..offset].ends_with(|before: char| before.is_alphanumeric() || before == '_'))
 }
 
-fn code_of(text: &str) -> String {
+fn strip_comments_and_tests(text: &str) -> String {
     // Modules of tests in files of their own may be declared among others; those with a body end their file.
     let (mut rest, mut code) = (text, String::new());
     while let Some((before, tests)) = rest.split_once("#[cfg(test)]\nmod ") {
@@ -100,10 +100,10 @@ fn code_of(text: &str) -> String {
 }
 
 /// The sources of one crate, without what is compiled for tests only.
-pub(crate) fn crate_sources(folder: &str) -> Vec<Source> {
+pub(crate) fn crate_sources(dir: &str) -> Vec<Source> {
     let mut sources = Vec::new();
-    collect(&root().join(folder).join("src"), &mut sources);
-    assert!(!sources.is_empty(), "{folder} has no sources");
+    collect(&root().join(dir).join("src"), &mut sources);
+    assert!(!sources.is_empty(), "{dir} has no sources");
     sources
 }
 
@@ -112,11 +112,11 @@ fn collect(dir: &Path, sources: &mut Vec<Source>) {
         std::fs::read_dir(dir).expect("a folder").flatten().map(|entry| entry.path()).collect();
     paths.sort();
     for path in paths {
-        let shown = path.strip_prefix(root()).expect("inside the workspace").display().to_string();
+        let relative = path.strip_prefix(root()).expect("inside the workspace").display().to_string();
         if path.is_dir() {
             collect(&path, sources);
-        } else if shown.ends_with(".rs") && !shown.ends_with("/tests.rs") && !shown.contains("/tests/src/tests/") {
-            sources.push(Source::new(&shown, &std::fs::read_to_string(&path).expect("a source file")));
+        } else if relative.ends_with(".rs") && !relative.ends_with("/tests.rs") && !relative.contains("/tests/src/tests/") {
+            sources.push(Source::new(&relative, &std::fs::read_to_string(&path).expect("a source file")));
         }
     }
 }
@@ -127,8 +127,8 @@ pub(crate) fn document(path: &str) -> String {
 }
 
 /// Names in `[dependencies]` of the crate in `folder`.
-pub(crate) fn manifest(folder: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest");
+pub(crate) fn dependencies(dir: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(root().join(dir).join("Cargo.toml")).expect("a manifest");
     let manifest: toml::Table = text.parse().expect("TOML");
     manifest["dependencies"].as_table().expect("a table").keys().cloned().collect()
 }

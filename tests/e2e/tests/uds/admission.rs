@@ -5,16 +5,16 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use nova_e2e::kubernetes::{Node, PATIENCE};
+use nova_e2e::kubernetes::{Node, TIMEOUT};
 use nova_e2e::lab::files::write_secret;
 use nova_e2e::lab::pki::Ca;
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::wait_for;
-use nova_proto::uds::{ANNOTATION, MANAGED, MAX_FILE};
+use nova_proto::uds::{ANNOTATION, MANAGED_LABEL, MAX_FILE_NAME_LEN};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{GROUP, app};
+use super::{GROUP, app_pod};
 
 /// What this is called among the cases.
 pub(crate) const CASE: &str = "the webhook refuses on the real API server what no node would deliver";
@@ -25,47 +25,47 @@ const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1/validatingweb
 const PODS: &str = "/api/v1/namespaces/default/pods?dryRun=All";
 const POLICIES: &str = "/apis/config.aether.io/v1/namespaces/default/endpointpolicies?dryRun=All";
 
-pub(crate) fn refuses(node: &Node, stage: &Stage) -> anyhow::Result<()> {
-    let _files = serve(node, stage)?;
+pub(crate) fn rejects_invalid_objects(node: &Node, stage: &Artifacts) -> anyhow::Result<()> {
+    let _files = start_webhook(node, stage)?;
     let pod = |managed: &str, socket: &str, group| {
         let annotations = json!({ANNOTATION: socket});
-        json!({"metadata": {"name": "asked", "labels": {MANAGED: managed}, "annotations": annotations}, "spec": app(node, group)})
+        json!({"metadata": {"name": "asked", "labels": {MANAGED_LABEL: managed}, "annotations": annotations}, "spec": app_pod(node, group)})
     };
     // Until the API server knows where the webhook is, everything is accepted, and also when it answers late.
-    wait_for("refusals", PATIENCE, || {
-        refused(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
-        refused(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
-        refused(node, POLICIES, &policy("Service", &"f".repeat(MAX_FILE + 1)), &format!("may have {MAX_FILE}"))
+    wait_for("refusals", TIMEOUT, || {
+        expect_rejected(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
+        expect_rejected(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
+        expect_rejected(node, POLICIES, &policy("Service", &"f".repeat(MAX_FILE_NAME_LEN + 1)), &format!("may have {MAX_FILE_NAME_LEN}"))
     })?;
     // This one is refused by the resource's own schema.
-    refused(node, POLICIES, &policy("Pod", "app.sock"), "Unsupported value")?;
+    expect_rejected(node, POLICIES, &policy("Pod", "app.sock"), "Unsupported value")?;
     for (collection, object) in [
         (PODS, pod("true", "uds/app.sock", Some(GROUP))),
         (PODS, pod("false", "other/app.sock", None)),
         (POLICIES, policy("Service", "app.sock")),
     ] {
-        node.call("POST", collection, Some(&object)).context("this should be accepted")?;
+        node.request("POST", collection, Some(&object)).context("this should be accepted")?;
     }
-    takes_example(node)
+    accepts_example(node)
 }
 
 /// Starts it with a certificate of its own, and tells the API server where it is. The files are needed for as long as it runs.
-fn serve(node: &Node, stage: &Stage) -> anyhow::Result<TempDir> {
+fn start_webhook(node: &Node, stage: &Artifacts) -> anyhow::Result<TempDir> {
     let (ca, files) = (Ca::new("webhook CA", None)?, tempfile::tempdir()?);
     let file = files.path().join("certificate.pem");
     write_secret(&file, &ca.leaf(None, Some("localhost"))?)?;
-    let [program, file] = [stage.host("nova-admission"), file].map(|path| path.display().to_string());
+    let [program, file] = [stage.binary("nova-admission"), file].map(|path| path.display().to_string());
     node.start_program(
         "admission",
         [&program, "serve", "--listen", "127.0.0.1:8443", "--certificate", &file, "--key", &file],
     )?;
-    let mut configuration = node.call("GET", CONFIGURATION, None)?;
+    let mut configuration = node.request("GET", CONFIGURATION, None)?;
     for webhook in configuration["webhooks"].as_array_mut().into_iter().flatten() {
         let path = webhook["clientConfig"]["service"]["path"].as_str().context("a path in the manifest")?;
         let url = format!("https://{ADDRESS}{path}");
         webhook["clientConfig"] = json!({"url": url, "caBundle": STANDARD.encode(ca.certificate())});
     }
-    node.call("PUT", CONFIGURATION, Some(&configuration))?;
+    node.request("PUT", CONFIGURATION, Some(&configuration))?;
     Ok(files)
 }
 
@@ -76,20 +76,20 @@ fn policy(kind: &str, file: &str) -> Value {
     })
 }
 
-fn refused(node: &Node, collection: &str, object: &Value, words: &str) -> anyhow::Result<()> {
-    match node.call("POST", collection, Some(object)) {
-        Ok(_) => bail!("accepted, and not refused with {words:?}"),
+fn expect_rejected(node: &Node, collection: &str, object: &Value, expected: &str) -> anyhow::Result<()> {
+    match node.request("POST", collection, Some(object)) {
+        Ok(_) => bail!("accepted, and not refused with {expected:?}"),
         Err(error) => {
             let text = format!("{error:#}");
-            ensure!(text.replace("\\\"", "\"").contains(words), "refused, but not with {words:?}: {text}");
+            ensure!(text.replace("\\\"", "\"").contains(expected), "refused, but not with {expected:?}: {text}");
             Ok(())
         }
     }
 }
 
 /// What the documentation shows must be right. Its namespace gets its account from a controller.
-fn takes_example(node: &Node) -> anyhow::Result<()> {
-    node.call("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
+fn accepts_example(node: &Node) -> anyhow::Result<()> {
+    node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join("kubernetes/example.yaml");
-    wait_for("the example is accepted", PATIENCE, || node.drafts(&example).map(drop))
+    wait_for("the example is accepted", TIMEOUT, || node.dry_run(&example).map(drop))
 }

@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, bail, ensure};
-use nova_e2e::kubernetes::{IMAGE, Node, PATIENCE};
+use nova_e2e::kubernetes::{IMAGE, Node, TIMEOUT};
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::wait_for;
 use nova_proto::uds::{DRIVER, ROOT};
 use serde_json::{Value, json};
@@ -27,47 +27,47 @@ const GROUP: u32 = 2000;
 const EVENTS: &str = "/api/v1/namespaces/default/events";
 
 /// What all cases share.
-struct Lab {
+struct Fixture {
     node: Node,
     supervisor: Supervisor,
 }
 
-type Case = fn(&mut Lab) -> anyhow::Result<()>;
+type Case = fn(&mut Fixture) -> anyhow::Result<()>;
 
 /// In this order, on one node.
 const CASES: [(&str, Case); 10] = [
-    ("the API server takes the manifests", takes_manifests),
+    ("the API server takes the manifests", accepts_manifests),
     ("while no driver is there, a pod waits and its event names it", waits_for_driver),
-    ("the driver registers itself, and the pod that waited starts", registers),
-    ("a caller reaches an app's Unix socket through a supervisor that is not root", serves),
-    ("in all mount namespaces no link in a pod's folder is followed", carries_flag),
-    ("a pod without a group waits, and its event says what to write", refuses_without_group),
-    ("replacing the driver and restarting the kubelet lose no request", loses_nothing),
-    ("a kubelet that does not reach the API refuses the driver, and apps are called all the same", outlives_api),
+    ("the driver registers itself, and the pod that waited starts", registers_driver),
+    ("a caller reaches an app's Unix socket through a supervisor that is not root", serves_over_unix_socket),
+    ("in all mount namespaces no link in a pod's folder is followed", mounts_with_nosymfollow),
+    ("a pod without a group waits, and its event says what to write", requires_fs_group),
+    ("replacing the driver and restarting the kubelet lose no request", survives_restarts_without_loss),
+    ("a kubelet that does not reach the API refuses the driver, and apps are called all the same", survives_api_outage),
     ("after a reboot the pod is served again", survives_reboot),
-    ("of a deleted pod nothing is left, also when the driver was away", leaves_nothing),
+    ("of a deleted pod nothing is left, also when the driver was away", cleans_up_deleted_pod),
 ];
 
 #[test]
 #[ignore = "kubernetes: needs root, kubelet and containerd"]
 fn delivery_on_kubelet() -> anyhow::Result<()> {
-    let stage = Stage::from_env()?;
-    let mut lab = start(&stage)?;
+    let stage = Artifacts::from_env()?;
+    let mut fixture = start(&stage)?;
     for (name, case) in CASES {
         println!("{name}");
-        case(&mut lab).context(name)?;
+        case(&mut fixture).context(name)?;
     }
-    admission::refuses(&lab.node, &stage).context(admission::CASE)
+    admission::rejects_invalid_objects(&fixture.node, &stage).context(admission::CASE)
 }
 
-fn start(stage: &Stage) -> anyhow::Result<Lab> {
+fn start(stage: &Artifacts) -> anyhow::Result<Fixture> {
     let ipam = json!({"type": "host-local", "ranges": [[{"subnet": "10.64.3.0/26"}]]});
     let network = json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [{"type": "nova-cni", "ipam": ipam}]});
-    Ok(Lab { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? })
+    Ok(Fixture { supervisor: Supervisor::new(stage, site::BROKER)?, node: Node::start(stage, &network)? })
 }
 
 /// A pod as its author would write it: without any right, and with one volume of the driver, in which it serves. It prints its mounts.
-fn app(node: &Node, group: Option<u32>) -> Value {
+fn app_pod(node: &Node, group: Option<u32>) -> Value {
     let command = format!("cat /proc/mounts; exec nova-lab app --listen unix:/sockets/{SOCKET}");
     let mut pod = json!({
         "securityContext": {"runAsNonRoot": true, "runAsUser": 1000, "runAsGroup": 1000},
@@ -81,29 +81,29 @@ fn app(node: &Node, group: Option<u32>) -> Value {
     if let Some(group) = group {
         pod["securityContext"]["fsGroup"] = json!(group);
     }
-    node.give_programs(&mut pod);
+    node.mount_binaries(&mut pod);
     pod
 }
 
-fn takes_manifests(lab: &mut Lab) -> anyhow::Result<()> {
-    site::apply(&lab.node)
+fn accepts_manifests(fixture: &mut Fixture) -> anyhow::Result<()> {
+    site::apply(&fixture.node)
 }
 
-fn waits_for_driver(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.node.create_pod("first", app(&lab.node, Some(GROUP)))?;
-    stays_pending(&lab.node, "first", &format!("driver name {DRIVER} not found in the list of registered CSI drivers"))
+fn waits_for_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.node.create_pod("first", app_pod(&fixture.node, Some(GROUP)))?;
+    stays_pending(&fixture.node, "first", &format!("driver name {DRIVER} not found in the list of registered CSI drivers"))
 }
 
 /// Waits until a pod's volume was refused with these words, and then again. The pod has no address yet: its network comes after its volumes.
-fn stays_pending(node: &Node, name: &str, words: &str) -> anyhow::Result<()> {
-    wait_for(&format!("pod {name} is refused its volume twice"), PATIENCE, || {
-        let events = node.call("GET", &format!("{EVENTS}?fieldSelector=involvedObject.name={name}"), None)?;
-        let is_meant = |event: &&Value| {
-            event["reason"] == "FailedMount" && event["message"].as_str().is_some_and(|message| message.contains(words))
+fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> {
+    wait_for(&format!("pod {name} is refused its volume twice"), TIMEOUT, || {
+        let events = node.request("GET", &format!("{EVENTS}?fieldSelector=involvedObject.name={name}"), None)?;
+        let is_match = |event: &&Value| {
+            event["reason"] == "FailedMount" && event["message"].as_str().is_some_and(|message| message.contains(expected))
         };
         let events: Vec<&Value> = events["items"].as_array().into_iter().flatten().collect();
-        let times: u64 = events.iter().copied().filter(is_meant).filter_map(|event| event["count"].as_u64()).sum();
-        ensure!(times > 1, "{times} times in {events:#?}");
+        let count: u64 = events.iter().copied().filter(is_match).filter_map(|event| event["count"].as_u64()).sum();
+        ensure!(count > 1, "{count} times in {events:#?}");
         Ok(())
     })?;
     let status = node.pod(name)?.context("the pod")?["status"].take();
@@ -111,55 +111,55 @@ fn stays_pending(node: &Node, name: &str, words: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn registers(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.node.start_controllers()?;
-    site::wait_registered(&lab.node)?;
-    lab.node.wait_running("first").map(drop)
+fn registers_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.node.start_controllers()?;
+    site::wait_registered(&fixture.node)?;
+    fixture.node.wait_running("first").map(drop)
 }
 
-fn serves(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.supervisor.start(&lab.node)?;
-    lab.supervisor.serve(&lab.node, &lab.node.wait_running("first")?)
+fn serves_over_unix_socket(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.supervisor.start(&fixture.node)?;
+    fixture.supervisor.serve(&fixture.node, &fixture.node.wait_running("first")?)
 }
 
-fn carries_flag(lab: &mut Lab) -> anyhow::Result<()> {
-    let node = &lab.node;
+fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let node = &fixture.node;
     let uid = uid(&node.wait_running("first")?)?;
-    let folder = format!("{ROOT}/{uid}");
+    let dir = format!("{ROOT}/{uid}");
     let supervisor = fs::read_to_string(node.path("/run/supervisor.pid"))?.trim().to_owned();
-    for (who, process) in
-        [("the node", "1".to_owned()), ("the driver", process(node, "nova-uds-csi")?), ("the supervisor", supervisor)]
+    for (label, pid) in
+        [("the node", "1".to_owned()), ("the driver", find_pid(node, "nova-uds-csi")?), ("the supervisor", supervisor)]
     {
-        let table = mounts(node, &process)?;
-        let flags: Vec<&str> = table.lines().filter_map(|line| flags_at(line, &folder)).collect();
-        println!("{who} has {flags:?}");
-        ensure!(matches!(flags.as_slice(), [flags] if flags.contains("nosymfollow")), "{who}: {flags:?}");
+        let table = mounts(node, &pid)?;
+        let flags: Vec<&str> = table.lines().filter_map(|line| flags_at(line, &dir)).collect();
+        println!("{label} has {flags:?}");
+        ensure!(matches!(flags.as_slice(), [flags] if flags.contains("nosymfollow")), "{label}: {flags:?}");
     }
     // The runtime mounts the folder again for the app, with flags of its own. What holds for the file system stays.
-    let printed = node.logs("first")?;
-    let own = printed.lines().find(|line| line.contains(" /sockets tmpfs ")).with_context(|| printed.clone())?;
-    for limit in ["mode=2770", "gid=2000", "size=1024k", "nr_inodes=64"] {
-        ensure!(own.contains(limit), "{limit}: {own}");
+    let logs = node.logs("first")?;
+    let app_mount = logs.lines().find(|line| line.contains(" /sockets tmpfs ")).with_context(|| logs.clone())?;
+    for option in ["mode=2770", "gid=2000", "size=1024k", "nr_inodes=64"] {
+        ensure!(app_mount.contains(option), "{option}: {app_mount}");
     }
     Ok(())
 }
 
 /// The flags of what is mounted exactly there.
-fn flags_at<'a>(line: &'a str, folder: &str) -> Option<&'a str> {
+fn flags_at<'a>(line: &'a str, dir: &str) -> Option<&'a str> {
     let mut fields = line.split(' ').skip(4);
-    (fields.next() == Some(folder)).then(|| fields.next()).flatten()
+    (fields.next() == Some(dir)).then(|| fields.next()).flatten()
 }
 
-fn mounts(node: &Node, process: &str) -> anyhow::Result<String> {
-    let file = format!("/proc/{process}/mountinfo");
+fn mounts(node: &Node, pid: &str) -> anyhow::Result<String> {
+    let file = format!("/proc/{pid}/mountinfo");
     fs::read_to_string(node.path(&file)).context(file)
 }
 
 /// The process of this name on the node.
-fn process(node: &Node, name: &str) -> anyhow::Result<String> {
+fn find_pid(node: &Node, name: &str) -> anyhow::Result<String> {
     let processes = fs::read_dir(node.path("/proc"))?.flatten();
-    let is_meant = |path: &PathBuf| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
-    let found = processes.map(|entry| entry.path()).find(is_meant).with_context(|| format!("no {name} runs"))?;
+    let is_match = |path: &PathBuf| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
+    let found = processes.map(|entry| entry.path()).find(is_match).with_context(|| format!("no {name} runs"))?;
     Ok(found.file_name().context("a process id")?.to_string_lossy().into_owned())
 }
 
@@ -167,39 +167,39 @@ fn uid(pod: &Value) -> anyhow::Result<String> {
     pod["metadata"]["uid"].as_str().map(str::to_owned).context("the uid of the pod")
 }
 
-fn refuses_without_group(lab: &mut Lab) -> anyhow::Result<()> {
-    lab.node.create_pod("without", app(&lab.node, None))?;
-    stays_pending(&lab.node, "without", "securityContext.fsGroup")?;
-    lab.node.delete_pod("without")
+fn requires_fs_group(fixture: &mut Fixture) -> anyhow::Result<()> {
+    fixture.node.create_pod("without", app_pod(&fixture.node, None))?;
+    stays_pending(&fixture.node, "without", "securityContext.fsGroup")?;
+    fixture.node.delete_pod("without")
 }
 
-fn loses_nothing(lab: &mut Lab) -> anyhow::Result<()> {
-    let (node, supervisor) = (&lab.node, &lab.supervisor);
+fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let (node, supervisor) = (&fixture.node, &fixture.supervisor);
     let pod = node.wait_running("first")?;
-    let is_over = AtomicBool::new(false);
-    let (disturbed, outcome) = std::thread::scope(|scope| {
-        let calls = scope.spawn(|| supervisor.keep_calling(node, &pod, &is_over));
-        let disturbed = disturb(node);
-        is_over.store(true, Ordering::Relaxed);
-        (disturbed, calls.join())
+    let stop = AtomicBool::new(false);
+    let (restarted, outcome) = std::thread::scope(|scope| {
+        let load = scope.spawn(|| supervisor.run_load(node, &pod, &stop));
+        let restarted = restart_components(node);
+        stop.store(true, Ordering::Relaxed);
+        (restarted, load.join())
     });
-    disturbed?;
+    restarted?;
     let outcome = outcome.map_err(|_| anyhow::anyhow!("a caller broke"))??;
     println!("while the driver was replaced twice and the kubelet once: {outcome:?}");
     ensure!(outcome.answered > 100 && outcome.lost() == 0, "{outcome:?}");
     // The kubelet has asked again for what was mounted. A second mount on top of the first would keep the pod from ending.
     let (uid, table) = (uid(&pod)?, mounts(node, "1")?);
-    for place in [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")] {
-        let times = table.lines().filter(|line| flags_at(line, &place).is_some()).count();
-        ensure!(times == 1, "{times} mounts at {place}:\n{table}");
+    for mount_point in [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")] {
+        let count = table.lines().filter(|line| flags_at(line, &mount_point).is_some()).count();
+        ensure!(count == 1, "{count} mounts at {mount_point}:\n{table}");
     }
     Ok(())
 }
 
 /// Replaces the driver, then the kubelet, then the driver again. Each time a pod shows that volumes can still be made and removed.
-fn disturb(node: &Node) -> anyhow::Result<()> {
+fn restart_components(node: &Node) -> anyhow::Result<()> {
     let try_pod = || {
-        node.create_pod("other", app(node, Some(GROUP)))?;
+        node.create_pod("other", app_pod(node, Some(GROUP)))?;
         node.wait_running("other")?;
         node.delete_pod("other")
     };
@@ -210,64 +210,64 @@ fn disturb(node: &Node) -> anyhow::Result<()> {
     try_pod()
 }
 
-fn outlives_api(lab: &mut Lab) -> anyhow::Result<()> {
-    let (node, pod) = (&lab.node, lab.node.wait_running("first")?);
-    let program = Stage::from_env()?.host("nova-uds-csi");
+fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let (node, pod) = (&fixture.node, fixture.node.wait_running("first")?);
+    let program = Artifacts::from_env()?.binary("nova-uds-csi");
     let ready = || node.command(&program).arg("--ready").output().context("the driver is asked");
     // The first address of services is in the certificate of the API server, and no interface has it yet.
     run(node.command("sed").args(["--in-place", "s/10.88.0.1/10.96.0.1/", "/run/kubernetes/kubelet.kubeconfig"]))?;
     node.restart_kubelet()?;
-    wait_for("the kubelet refuses the driver", PATIENCE, || {
-        let said = ready()?;
-        ensure!(String::from_utf8_lossy(&said.stdout).contains("the kubelet refuses the driver"), "{said:?}");
+    wait_for("the kubelet refuses the driver", TIMEOUT, || {
+        let output = ready()?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains("the kubelet refuses the driver"), "{output:?}");
         Ok(())
     })?;
-    lab.supervisor.serve(node, &pod)?;
+    fixture.supervisor.serve(node, &pod)?;
     run(node.command("ip").args(["address", "add", "10.96.0.1/32", "dev", "lo"]))?;
-    wait_for("the kubelet takes the driver in", PATIENCE, || {
-        let said = ready()?;
-        ensure!(said.status.success(), "{said:?}");
+    wait_for("the kubelet takes the driver in", TIMEOUT, || {
+        let output = ready()?;
+        ensure!(output.status.success(), "{output:?}");
         Ok(())
     })
 }
 
-fn survives_reboot(lab: &mut Lab) -> anyhow::Result<()> {
-    let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
-    let before = lab.node.wait_running("first")?;
+fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let container_id = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
+    let before = fixture.node.wait_running("first")?;
     // Of this one the next kubelet finds a volume on its disk that nobody has mounted.
-    lab.node.create_pod("forgotten", app(&lab.node, Some(GROUP)))?;
-    let forgotten = uid(&lab.node.wait_running("forgotten")?)?;
-    lab.node.call("DELETE", "/api/v1/namespaces/default/pods/forgotten?gracePeriodSeconds=0", None)?;
-    lab.node.reboot()?;
-    lab.node.start_controllers()?;
-    let after = wait_for("the pod runs again", PATIENCE, || {
-        let after = lab.node.wait_running("first")?;
-        ensure!(container(&before) != container(&after), "the API shows the container of before");
+    fixture.node.create_pod("forgotten", app_pod(&fixture.node, Some(GROUP)))?;
+    let forgotten = uid(&fixture.node.wait_running("forgotten")?)?;
+    fixture.node.request("DELETE", "/api/v1/namespaces/default/pods/forgotten?gracePeriodSeconds=0", None)?;
+    fixture.node.reboot()?;
+    fixture.node.start_controllers()?;
+    let after = wait_for("the pod runs again", TIMEOUT, || {
+        let after = fixture.node.wait_running("first")?;
+        ensure!(container_id(&before) != container_id(&after), "the API shows the container of before");
         Ok(after)
     })?;
-    lab.supervisor.start(&lab.node)?;
-    lab.supervisor.serve(&lab.node, &after)?;
-    wait_gone(&lab.node, &forgotten)
+    fixture.supervisor.start(&fixture.node)?;
+    fixture.supervisor.serve(&fixture.node, &after)?;
+    wait_for_cleanup(&fixture.node, &forgotten)
 }
 
-fn leaves_nothing(lab: &mut Lab) -> anyhow::Result<()> {
-    let uid = uid(&lab.node.wait_running("first")?)?;
-    ensure!(!left(&lab.node, &uid)?.is_empty(), "this test looks for the wrong things");
-    site::replace_driver(&lab.node, || lab.node.delete_pod("first"))?;
-    wait_gone(&lab.node, &uid)
+fn cleans_up_deleted_pod(fixture: &mut Fixture) -> anyhow::Result<()> {
+    let uid = uid(&fixture.node.wait_running("first")?)?;
+    ensure!(!leftovers(&fixture.node, &uid)?.is_empty(), "this test looks for the wrong things");
+    site::replace_driver(&fixture.node, || fixture.node.delete_pod("first"))?;
+    wait_for_cleanup(&fixture.node, &uid)
 }
 
-fn wait_gone(node: &Node, uid: &str) -> anyhow::Result<()> {
-    wait_for("nothing is left of the pod", PATIENCE, || match left(node, uid)? {
-        left if left.is_empty() => Ok(()),
-        left => bail!("{left:#?}"),
+fn wait_for_cleanup(node: &Node, uid: &str) -> anyhow::Result<()> {
+    wait_for("nothing is left of the pod", TIMEOUT, || match leftovers(node, uid)? {
+        remaining if remaining.is_empty() => Ok(()),
+        remaining => bail!("{remaining:#?}"),
     })
 }
 
 /// Folders and mounts of a pod on the node.
-fn left(node: &Node, uid: &str) -> anyhow::Result<Vec<String>> {
-    let folders = [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}")];
+fn leftovers(node: &Node, uid: &str) -> anyhow::Result<Vec<String>> {
+    let dirs = [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}")];
     let table = mounts(node, "1")?;
     let mounted = table.lines().filter(|line| line.contains(uid)).map(str::to_owned);
-    Ok(folders.into_iter().filter(|folder| node.path(folder).exists()).chain(mounted).collect())
+    Ok(dirs.into_iter().filter(|dir| node.path(dir).exists()).chain(mounted).collect())
 }

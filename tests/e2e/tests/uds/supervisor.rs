@@ -7,14 +7,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Node, PATIENCE};
-use nova_e2e::lab::files::publish;
-use nova_e2e::lab::pki::{Ca, Handover};
+use nova_e2e::kubernetes::{Node, TIMEOUT};
+use nova_e2e::lab::files::publish_bundle;
+use nova_e2e::lab::pki::{Ca, SecretPipe};
 use nova_e2e::lab::spawn::run;
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_e2e::lab::wait_for;
 use nova_e2e::programs::client;
-use nova_e2e::programs::load::Outcome;
+use nova_e2e::programs::load::LoadOutcome;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -26,7 +26,7 @@ pub(crate) const SOCKET: &str = "app.sock";
 const PATH: &str = "/v1/orders/1";
 const HOST: &str = "app.t.nova";
 /// Seconds after which callers start anew, until they are told to stop.
-const ROUND: &str = "3";
+const ROUND_SECS: &str = "3";
 
 const RULES: &str = r#"external_cas:
   - { name: callers, pem_file: callers.pem }
@@ -44,34 +44,34 @@ pub(crate) struct Supervisor {
     bins: PathBuf,
     broker: String,
     /// Certificate and key of the CA of the workloads.
-    identity: String,
+    ca_identity: String,
     /// Chain and key of who calls.
-    caller: String,
+    client_identity: String,
 }
 
 impl Supervisor {
     /// Writes its files. It reaches apps through this broker.
-    pub(crate) fn new(stage: &Stage, broker: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(stage: &Artifacts, broker: &str) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-uds-").tempdir()?;
-        let (ca, callers) =
+        let (ca, client_ca) =
             (Ca::new("lab CA", Some("spiffe://dev.invalid"))?, Ca::new("callers CA", Some("spiffe://callers"))?);
-        let caller = callers.leaf(Some("spiffe://callers/lab"), None)?;
+        let client_identity = client_ca.leaf(Some("spiffe://callers/lab"), None)?;
         let path = dir.path();
         fs::write(path.join("roots.pem"), ca.certificate())?;
-        fs::write(path.join("callers.pem"), callers.certificate())?;
+        fs::write(path.join("callers.pem"), client_ca.certificate())?;
         fs::write(path.join("rules.yaml"), RULES)?;
         // Rules are about workloads, whichever pod runs them.
         fs::write(path.join("endpoints.yaml"), endpoints("pod-of-later", "10.64.3.1"))?;
-        publish(&stage.bins, path)?;
+        publish_bundle(&stage.bins, path)?;
         chown(path, Some(USER), Some(USER))?;
-        Ok(Self { dir, bins: stage.bins.clone(), broker: broker.to_owned(), identity: ca.identity(), caller })
+        Ok(Self { dir, bins: stage.bins.clone(), broker: broker.to_owned(), ca_identity: ca.identity(), client_identity })
     }
 
     /// Starts it on the node, where it sees what is mounted there and can mount nothing for others.
     pub(crate) fn start(&self, node: &Node) -> anyhow::Result<()> {
-        let handover = Handover::new(&self.identity)?;
+        let handover = SecretPipe::new(&self.ca_identity)?;
         let dir = self.dir.path();
-        let text = configuration(&dir.display().to_string(), &self.broker, handover.number());
+        let text = configuration(&dir.display().to_string(), &self.broker, handover.fd());
         fs::write(dir.join("supervisor.toml"), text)?;
         let program = [self.bins.join("nova-supervisor"), "run".into(), "--config".into(), dir.join("supervisor.toml")];
         let namespace = ["unshare", "--mount", "--propagation", "slave"].map(PathBuf::from);
@@ -81,46 +81,46 @@ impl Supervisor {
     /// Tells it where the app is, and waits until callers are answered.
     pub(crate) fn serve(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
         let uid = pod["metadata"]["uid"].as_str().context("the uid of the pod")?;
-        fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, address(pod)?))?;
-        let answered = wait_for("a caller is answered", PATIENCE, || self.call(node, pod));
-        answered.with_context(|| {
+        fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, pod_ip(pod)?))?;
+        let result = wait_for("a caller is answered", TIMEOUT, || self.send_request(node, pod));
+        result.with_context(|| {
             let log = fs::read_to_string(node.path("/var/log/supervisor")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             format!("the supervisor said:\n{}", lines[lines.len().saturating_sub(25)..].join("\n"))
         })
     }
 
-    fn call(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
-        let handover = Handover::new(&self.caller)?;
+    fn send_request(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
+        let handover = SecretPipe::new(&self.client_identity)?;
         let mut client = node.command(self.bins.join("nova-lab"));
-        client.args(["client", "--connect", &format!("{}:443", address(pod)?), "--sni", HOST, "--get", PATH]);
-        let outcome: client::Outcome = serde_json::from_slice(&run(self.identified(&mut client, &handover))?.stdout)?;
+        client.args(["client", "--connect", &format!("{}:443", pod_ip(pod)?), "--sni", HOST, "--get", PATH]);
+        let outcome: client::ClientOutcome = serde_json::from_slice(&run(self.with_identity(&mut client, &handover))?.stdout)?;
         ensure!(outcome.status == Some(200) && outcome.body.contains("served_by"), "{outcome:?}");
         Ok(())
     }
 
     /// Calls on kept connections, and tries nothing twice, until it is over.
-    pub(crate) fn keep_calling(&self, node: &Node, pod: &Value, is_over: &AtomicBool) -> anyhow::Result<Outcome> {
-        let (to, url) = (format!("tcp:{}:443", address(pod)?), format!("https://{HOST}{PATH}"));
-        let mut all = Outcome::default();
-        while !is_over.load(Ordering::Relaxed) {
-            let handover = Handover::new(&self.caller)?;
+    pub(crate) fn run_load(&self, node: &Node, pod: &Value, stop: &AtomicBool) -> anyhow::Result<LoadOutcome> {
+        let (to, url) = (format!("tcp:{}:443", pod_ip(pod)?), format!("https://{HOST}{PATH}"));
+        let mut total = LoadOutcome::default();
+        while !stop.load(Ordering::Relaxed) {
+            let handover = SecretPipe::new(&self.client_identity)?;
             let mut load = node.command(self.bins.join("nova-lab"));
-            load.args(["load", "--way", "kept", "--callers", "2", "--seconds", ROUND, "--to", &to, "--url", &url]);
-            let output = run(self.identified(&mut load, &handover))?;
-            all.take(serde_json::from_slice(&output.stdout)?);
+            load.args(["load", "--way", "kept", "--callers", "2", "--seconds", ROUND_SECS, "--to", &to, "--url", &url]);
+            let output = run(self.with_identity(&mut load, &handover))?;
+            total.merge(serde_json::from_slice(&output.stdout)?);
         }
-        Ok(all)
+        Ok(total)
     }
 
-    fn identified<'a>(&self, caller: &'a mut Command, handover: &Handover) -> &'a mut Command {
-        let number = handover.number().to_string();
-        caller.args(["--identity-fd", &number, "--roots"]).arg(self.dir.path().join("roots.pem"))
+    fn with_identity<'a>(&self, command: &'a mut Command, handover: &SecretPipe) -> &'a mut Command {
+        let identity_fd = handover.fd().to_string();
+        command.args(["--identity-fd", &identity_fd, "--roots"]).arg(self.dir.path().join("roots.pem"))
     }
 }
 
 /// The address of a pod, as the API shows it.
-fn address(pod: &Value) -> anyhow::Result<&str> {
+fn pod_ip(pod: &Value) -> anyhow::Result<&str> {
     pod["status"]["podIP"].as_str().context("the address of the pod")
 }
 

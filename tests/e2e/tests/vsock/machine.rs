@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
 use serde::Deserialize;
 
 /// From the start of QEMU to its end; about 20 s beside a compiler.
-const DEADLINE: Duration = Duration::from_secs(300);
-const NO_TOOLS: &str = "no guest kernel; run `cargo xtask test --ci`";
-const POLL: Duration = Duration::from_millis(50);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
+const MISSING_KERNEL: &str = "no guest kernel; run `cargo xtask test --ci`";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// What the guest loads: no transport but the loopback, so no CID leads anywhere else.
 const MODULES: [&str; 3] = ["vsock", "vmw_vsock_virtio_transport_common", "vsock_loopback"];
 /// Given to the relay by nova-init, and to the checks, which play the supervisor.
@@ -22,62 +22,62 @@ const TOKEN: &str = "a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5";
 
 /// What one check said.
 #[derive(Deserialize)]
-pub(crate) struct Check {
+pub(crate) struct CheckResult {
     check: String,
     pub(crate) ok: bool,
     pub(crate) detail: String,
 }
 
 /// What the machine said.
-pub(crate) struct Found {
+pub(crate) struct VmOutput {
     /// By name.
-    pub(crate) checks: BTreeMap<String, Check>,
+    pub(crate) checks: BTreeMap<String, CheckResult>,
     pub(crate) serial: String,
-    pub(crate) ended: String,
+    pub(crate) exit_summary: String,
 }
 
 /// Boots it and reads what it says.
-pub(crate) fn run(stage: &Stage) -> Found {
-    let folder = tempfile::tempdir().expect("a folder");
-    let initrd = folder.path().join("initrd.cpio");
-    image(stage, &initrd);
-    let serial = folder.path().join("serial.log");
+pub(crate) fn run(stage: &Artifacts) -> VmOutput {
+    let dir = tempfile::tempdir().expect("a folder");
+    let initrd = dir.path().join("initrd.cpio");
+    build_image(stage, &initrd);
+    let serial = dir.path().join("serial.log");
     let start = Instant::now();
-    let mut qemu = Qemu::start(stage.kernel.as_deref().expect(NO_TOOLS), &initrd, &serial);
-    let ended = qemu.wait(start + DEADLINE);
-    let ended = format!("the machine ran for {:.1} s and {ended}", start.elapsed().as_secs_f64());
+    let mut qemu = Qemu::start(stage.kernel.as_deref().expect(MISSING_KERNEL), &initrd, &serial);
+    let exit_summary = qemu.wait(start + RUN_TIMEOUT);
+    let exit_summary = format!("the machine ran for {:.1} s and {exit_summary}", start.elapsed().as_secs_f64());
     let text = fs::read(&serial).unwrap_or_default();
     let serial = String::from_utf8_lossy(&text).replace('\r', "");
     let checks = serial.lines().filter_map(parse).map(|check| (check.check.clone(), check)).collect();
-    Found { checks, serial, ended }
+    VmOutput { checks, serial, exit_summary }
 }
 
 /// The console is shared with everything that speaks in the guest: a check's object ends its line, but need not begin it.
-fn parse(line: &str) -> Option<Check> {
+fn parse(line: &str) -> Option<CheckResult> {
     serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok()
 }
 
 /// novalet's image for microVMs, and behind it what only this machine has.
-fn image(stage: &Stage, initrd: &Path) {
+fn build_image(stage: &Artifacts, initrd: &Path) {
     let base = ImageSpec {
         bin_dir: stage.bins.clone(),
         busybox: "/bin/busybox".into(),
         curl: None,
         ping: None,
-        modules: stage.modules.clone().expect(NO_TOOLS),
+        modules: stage.modules.clone().expect(MISSING_KERNEL),
         machine: Machine::Microvm,
         extra_modules: vec!["vsock_loopback".into()],
         extra_files: Vec::new(),
     };
     let base = base.build(&initrd.with_extension("base")).expect("the base image");
-    base.with_pod_segment(guest_json().as_bytes(), initrd).expect("the guest's configuration");
-    let mut own = Archive::default();
-    for (program, place) in [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
+    base.write_with_pod_segment(guest_json().as_bytes(), initrd).expect("the guest's configuration");
+    let mut extra = Archive::default();
+    for (program, archive_path) in [("examples/vsock_check", "nova/vsock_check"), ("nova-supervisor", "nova/nova-supervisor")]
     {
-        add_program(&mut own, &stage.bins.join(program), place).expect("a program that was built");
+        add_program(&mut extra, &stage.bins.join(program), archive_path).expect("a program that was built");
     }
     let mut file = fs::OpenOptions::new().append(true).open(initrd).expect("the image");
-    own.write(&mut file).expect("written");
+    extra.write(&mut file).expect("written");
 }
 
 fn guest_json() -> String {
@@ -100,11 +100,11 @@ struct Qemu(Child);
 impl Qemu {
     fn start(kernel: &Path, initrd: &Path, serial: &Path) -> Self {
         // Under the emulator this machine type has nothing to calibrate the TSC against.
-        let line = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
+        let cmdline = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "qemu-system-x86_64", "-no-user-config", "-nodefaults", "-display", "none"])
             .args(["-no-reboot", "-nic", "none", "-accel", "tcg", "-cpu", "max", "-machine", "microvm"])
-            .args(["-smp", "1", "-m", "512", "-append", line, "-serial"])
+            .args(["-smp", "1", "-m", "512", "-append", cmdline, "-serial"])
             .arg(format!("file:{}", serial.display()))
             .arg("-kernel")
             .arg(kernel)
@@ -119,8 +119,8 @@ impl Qemu {
         loop {
             match self.0.try_wait() {
                 Ok(Some(status)) => return format!("QEMU ended with {status}"),
-                Ok(None) if Instant::now() >= deadline => return format!("was stopped after {DEADLINE:?}"),
-                Ok(None) => std::thread::sleep(POLL),
+                Ok(None) if Instant::now() >= deadline => return format!("was stopped after {RUN_TIMEOUT:?}"),
+                Ok(None) => std::thread::sleep(POLL_INTERVAL),
                 Err(error) => return format!("cannot be waited for: {error}"),
             }
         }

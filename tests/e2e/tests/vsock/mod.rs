@@ -9,7 +9,7 @@
 mod machine;
 
 use anyhow::{Context, ensure};
-use nova_e2e::lab::stage::Stage;
+use nova_e2e::lab::stage::Artifacts;
 
 use crate::scenario::check_all;
 
@@ -42,12 +42,12 @@ const CHECKS: &[&str] = &[
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
 fn guest_link_in_vm() -> anyhow::Result<()> {
-    let found = machine::run(&Stage::from_env()?);
+    let output = machine::run(&Artifacts::from_env()?);
     let result = |name| {
-        let check = found.checks.get(name).context("did not run")?;
+        let check = output.checks.get(name).context("did not run")?;
         ensure!(check.ok, "{}", check.detail);
         Ok(())
     };
-    println!("{}\n{}", found.serial, found.ended);
+    println!("{}\n{}", output.serial, output.exit_summary);
     check_all(CHECKS.iter().map(|name| (name, result(*name))))
 }

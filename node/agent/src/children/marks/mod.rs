@@ -6,13 +6,13 @@ mod strays;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::Process;
+use super::ProcessRecord;
 
 /// The marks of a run dir.
 #[derive(Debug, Clone)]
-pub struct Marks(PathBuf);
+pub struct ProcessMarkers(PathBuf);
 
-impl Marks {
+impl ProcessMarkers {
     /// Those in `run_dir`.
     #[must_use]
     pub fn new(run_dir: &Path) -> Self {
@@ -20,18 +20,18 @@ impl Marks {
     }
 
     /// Marks a process, and says which file to remove when it has ended.
-    pub(super) fn set(&self, process: &Process) -> PathBuf {
-        let Process { name, pid, started, .. } = process;
-        let mark = self.0.join(format!("{name} {pid} {started}"));
-        if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| fs::write(&mark, "")) {
-            tracing::warn!(%error, "cannot write {}: mend it before this agent is started anew", mark.display());
+    pub(super) fn create(&self, process: &ProcessRecord) -> PathBuf {
+        let ProcessRecord { name, pid, started, .. } = process;
+        let marker = self.0.join(format!("{name} {pid} {started}"));
+        if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| fs::write(&marker, "")) {
+            tracing::warn!(%error, "cannot write {}: mend it before this agent is started anew", marker.display());
         }
-        mark
+        marker
     }
 }
 
-fn read(mark: &Path) -> Option<Process> {
-    let mut words = mark.file_name()?.to_str()?.splitn(3, ' ');
-    let (name, pid, started) = (words.next()?.to_owned(), words.next()?.parse().ok()?, words.next()?.to_owned());
-    Some(Process { name, pid, started, log: PathBuf::new() })
+fn parse_marker(marker: &Path) -> Option<ProcessRecord> {
+    let mut fields = marker.file_name()?.to_str()?.splitn(3, ' ');
+    let (name, pid, started) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?.to_owned());
+    Some(ProcessRecord { name, pid, started, log: PathBuf::new() })
 }

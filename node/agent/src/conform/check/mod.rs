@@ -5,57 +5,57 @@ use std::time::Duration;
 
 use nova_proto::control::{EndpointStatus, EndpointUpdate, Phase, State};
 
-use super::rules::{Ledger, Rule, Verdict};
-use super::view::{Expected, News, Said, Scene, View};
+use super::rules::{RuleResults, Rule, Verdict};
+use super::view::{Expectations, EndpointDelta, SupervisorReports, CheckContext, SlotView};
 
 /// Sees what happens, and judges it.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
-    expected: Expected,
-    views: BTreeMap<u32, View>,
-    said: Said,
-    ledger: Ledger,
+    expected: Expectations,
+    views: BTreeMap<u32, SlotView>,
+    reports: SupervisorReports,
+    results: RuleResults,
 }
 
 impl Checker {
-    pub(super) fn new(expected: Expected) -> Self {
+    pub(super) fn new(expected: Expectations) -> Self {
         Self { expected, ..Self::default() }
     }
 
     /// The supervisor of `slot` has said hello.
-    pub(super) fn connected(&mut self, slot: u32) {
-        self.said.connected.insert(slot);
-        self.views.entry(slot).or_default().begin();
+    pub(super) fn on_connect(&mut self, slot: u32) {
+        self.reports.connected.insert(slot);
+        self.views.entry(slot).or_default().reset_stream();
     }
 
     /// The stream of `slot` is over: `by_agent` says why, if the agent has ended it.
-    pub(super) fn lost(&mut self, slot: u32, by_agent: Option<String>) {
-        self.said.connected.remove(&slot);
+    pub(super) fn on_disconnect(&mut self, slot: u32, by_agent: Option<String>) {
+        self.reports.connected.remove(&slot);
         // Of whoever comes next in this slot nothing is known.
-        self.said.last.retain(|(_, of), _| *of != slot);
-        self.ledger.judge(Rule::StreamStays, by_agent);
+        self.reports.last.retain(|(_, reporting_slot), _| *reporting_slot != slot);
+        self.results.record(Rule::StreamStays, by_agent);
     }
 
     /// The agent has told `slot` something, after `at`. Says what there is to answer.
-    pub(super) fn told(&mut self, at: Duration, slot: u32, update: &EndpointUpdate) -> News {
-        let Self { expected, views, said, ledger } = self;
-        views.entry(slot).or_default().told(update, &mut Scene { at, expected, said, ledger })
+    pub(super) fn on_update(&mut self, at: Duration, slot: u32, update: &EndpointUpdate) -> EndpointDelta {
+        let Self { expected, views, reports, results } = self;
+        views.entry(slot).or_default().apply(update, &mut CheckContext { at, expected, reports, results })
     }
 
     /// The supervisor of `slot` has said something.
-    pub(super) fn said(&mut self, slot: u32, status: &EndpointStatus) {
+    pub(super) fn on_status(&mut self, slot: u32, status: &EndpointStatus) {
         let boot = (status.pod_uid.clone(), status.generation);
         if matches!(status.phase(), Phase::Healthy | Phase::Serving) {
-            self.said.healthy.insert(boot.clone());
+            self.reports.healthy.insert(boot.clone());
         }
-        self.said.last.insert((boot, slot), status.phase());
+        self.reports.last.insert((boot, slot), status.phase());
     }
 
     /// Whether every connected supervisor knows how many they are, and has pods; `serves`: and none of them waits for READY.
-    pub(super) fn is_settled(&self, serves: bool) -> bool {
-        let waits = |view: &View| view.endpoints().any(|endpoint| endpoint.state() == State::Pending);
+    pub(super) fn is_settled(&self, require_ready: bool) -> bool {
+        let has_pending = |view: &SlotView| view.endpoints().any(|endpoint| endpoint.state() == State::Pending);
         self.open_views()
-            .all(|view| self.knows_all(view) && view.endpoints().next().is_some() && !(serves && waits(view)))
+            .all(|view| self.has_current_slot_count(view) && view.endpoints().next().is_some() && !(require_ready && has_pending(view)))
     }
 
     /// Whether a connected supervisor knows of a pod.
@@ -63,40 +63,40 @@ impl Checker {
         self.open_views().any(|view| view.endpoints().next().is_some())
     }
 
-    fn open_views(&self) -> impl Iterator<Item = &View> {
-        self.said.connected.iter().filter_map(|slot| self.views.get(slot))
+    fn open_views(&self) -> impl Iterator<Item = &SlotView> {
+        self.reports.connected.iter().filter_map(|slot| self.views.get(slot))
     }
 
     /// Nothing more is to come: now the agent must have told everybody how many they are.
-    pub(super) fn settled(&mut self) {
-        let count = self.said.connected.len();
-        let connected = self.said.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));
-        let mut wrong =
-            connected.filter(|(_, view)| !self.knows_all(view)).map(|(slot, view)| match view.live_slots() {
-                Some(told) => format!("slot {slot} was told that {told} are connected, and there are {count}"),
+    pub(super) fn check_live_slots(&mut self) {
+        let count = self.reports.connected.len();
+        let connected = self.reports.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));
+        let mut violations =
+            connected.filter(|(_, view)| !self.has_current_slot_count(view)).map(|(slot, view)| match view.live_slots() {
+                Some(live_slots) => format!("slot {slot} was told that {live_slots} are connected, and there are {count}"),
                 None => format!("slot {slot} has heard nothing"),
             });
-        let breach = wrong.next();
+        let violation = violations.next();
         if count > 0 {
-            self.ledger.judge(Rule::LiveSlots, breach);
+            self.results.record(Rule::LiveSlots, violation);
         }
     }
 
-    fn knows_all(&self, view: &View) -> bool {
-        view.live_slots().and_then(|told| usize::try_from(told).ok()) == Some(self.said.connected.len())
+    fn has_current_slot_count(&self, view: &SlotView) -> bool {
+        view.live_slots().and_then(|live_slots| usize::try_from(live_slots).ok()) == Some(self.reports.connected.len())
     }
 
     /// Whether every rule has mattered at least once.
     pub(super) fn is_complete(&self) -> bool {
-        self.ledger.is_complete()
+        self.results.is_complete()
     }
 
-    pub(super) fn has_breach(&self) -> bool {
-        self.ledger.has_breach()
+    pub(super) fn has_violation(&self) -> bool {
+        self.results.has_violation()
     }
 
     pub(super) fn verdicts(&self) -> Vec<Verdict> {
-        self.ledger.verdicts()
+        self.results.verdicts()
     }
 }
 

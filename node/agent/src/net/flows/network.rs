@@ -13,103 +13,103 @@ use std::sync::{MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use super::way::run;
-use super::{FlowError, Flows, Port, SUPERVISOR};
+use super::{FlowError, FlowManager, SupervisorPort, SUPERVISOR_FLOWS};
 
-const OPEN: &str = include_str!("../../../../../deploy/ovs/open-port.sh");
-const CLOSE: &str = include_str!("../../../../../deploy/ovs/close-port.sh");
-const PORTS: &str = "ovs-vsctl --timeout=10 {database} list-ports {bridge}";
+const OPEN_PORT_SCRIPT: &str = include_str!("../../../../../deploy/ovs/open-port.sh");
+const CLOSE_PORT_SCRIPT: &str = include_str!("../../../../../deploy/ovs/close-port.sh");
+const LIST_PORTS_COMMAND: &str = "ovs-vsctl --timeout=10 {database} list-ports {bridge}";
 /// Where `ip netns` has its namespaces.
-const NAMESPACES: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 /// What the names of ours begin with; the address follows, as in the cookies of its flows.
 const PREFIX: &str = "nova-";
 
 /// A network that one supervisor has to itself, by its management address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct OwnNetwork(pub Ipv4Addr);
+pub struct DedicatedNetwork(pub Ipv4Addr);
 
-impl OwnNetwork {
+impl DedicatedNetwork {
     /// That of the supervisor with this number, where number 0 has the `first` address.
     #[must_use]
-    pub fn of(first: Ipv4Addr, number: u32) -> Self {
+    pub fn from_index(first: Ipv4Addr, number: u32) -> Self {
         Self(u32::from(first).saturating_add(number).into())
     }
 
     /// The file of its namespace.
     #[must_use]
     pub fn namespace(self) -> PathBuf {
-        Path::new(NAMESPACES).join(self.name())
+        Path::new(NETNS_DIR).join(self.name())
     }
 
-    pub(super) fn port(self) -> Port {
+    pub(super) fn port(self) -> SupervisorPort {
         let [a, b, c, d] = self.0.octets();
         // No other node of the VPC has the address, so none has this one either.
         let mac = format!("02:6e:{a:02x}:{b:02x}:{c:02x}:{d:02x}");
-        Port { name: self.name(), mac, management: self.0 }
+        SupervisorPort { name: self.name(), mac, management: self.0 }
     }
 
     fn name(self) -> String {
         format!("{PREFIX}{:08x}", u32::from(self.0))
     }
 
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         let address = u32::from_str_radix(name.strip_prefix(PREFIX)?, 16).ok()?;
         Some(Self(address.into())).filter(|network| network.name() == name)
     }
 }
 
 /// Those that have a namespace.
-pub(super) fn namespaces() -> impl Iterator<Item = OwnNetwork> {
-    let entries = std::fs::read_dir(NAMESPACES).into_iter().flatten().flatten();
-    entries.filter_map(|entry| OwnNetwork::named(entry.file_name().to_str()?))
+pub(super) fn namespaces() -> impl Iterator<Item = DedicatedNetwork> {
+    let entries = std::fs::read_dir(NETNS_DIR).into_iter().flatten().flatten();
+    entries.filter_map(|entry| DedicatedNetwork::from_name(entry.file_name().to_str()?))
 }
 
-impl Flows {
+impl FlowManager {
     /// All that are there, or half there: ports outlive a restart of the machine, and namespaces do not.
-    pub(super) async fn networks(&self) -> BTreeSet<OwnNetwork> {
+    pub(super) async fn networks(&self) -> BTreeSet<DedicatedNetwork> {
         // Who has no dedicated supervisors needs no database within reach.
-        let ports = run("sh", &["-euc", &self.fill(PORTS, &self.shared, self.shared.management)], "").await;
-        ports.unwrap_or_default().lines().filter_map(OwnNetwork::named).chain(namespaces()).collect()
+        let ports = run("sh", &["-euc", &self.render(LIST_PORTS_COMMAND, &self.shared, self.shared.management)], "").await;
+        ports.unwrap_or_default().lines().filter_map(DedicatedNetwork::from_name).chain(namespaces()).collect()
     }
 
     /// Makes the network of a supervisor whose group is `gid`, if it is not there, and adds the flows of its port.
     ///
     /// # Errors
     /// When the kernel or the switch refuses. A network that was there stays: its supervisor serves on.
-    pub async fn open_network(&self, network: OwnNetwork, gid: u32) -> Result<(), FlowError> {
+    pub async fn open_network(&self, network: DedicatedNetwork, gid: u32) -> Result<(), FlowError> {
         if network.0 == self.shared.management {
-            return Err(FlowError::Supervisors(network.0));
+            return Err(FlowError::ReservedAddress(network.0));
         }
         if self.closing().contains(&network) {
             // What is left there is another workload's.
             self.close_network(network).await?;
         }
         let is_new = !network.namespace().exists();
-        let text = self.fill(OPEN, &network.port(), network.0).replace("{supervisor_gid}", &gid.to_string());
-        let opened = match run("sh", &["-euc", &text], "").await {
-            Ok(_) => self.apply(SUPERVISOR, &network.port(), network.0).await,
+        let script = self.render(OPEN_PORT_SCRIPT, &network.port(), network.0).replace("{supervisor_gid}", &gid.to_string());
+        let result = match run("sh", &["-euc", &script], "").await {
+            Ok(_) => self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await,
             Err(error) => Err(error),
         };
-        if opened.is_err() && is_new {
+        if result.is_err() && is_new {
             // What was wrong first says more.
             let _ = self.close_network(network).await;
         }
-        opened
+        result
     }
 
     /// Removes the network of a supervisor that has ended, with all that is left in it.
     ///
     /// # Errors
     /// When the kernel or the switch refuses.
-    pub async fn close_network(&self, network: OwnNetwork) -> Result<(), FlowError> {
+    pub async fn close_network(&self, network: DedicatedNetwork) -> Result<(), FlowError> {
         self.closing().insert(network);
-        run("sh", &["-euc", &self.fill(CLOSE, &network.port(), network.0)], "").await?;
+        run("sh", &["-euc", &self.render(CLOSE_PORT_SCRIPT, &network.port(), network.0)], "").await?;
         // Only now: without its flows the port would be as open as the bridge lets others be.
         self.remove(network.0.into()).await?;
         self.closing().remove(&network);
         Ok(())
     }
 
-    pub(super) fn closing(&self) -> MutexGuard<'_, BTreeSet<OwnNetwork>> {
+    pub(super) fn closing(&self) -> MutexGuard<'_, BTreeSet<DedicatedNetwork>> {
         self.closing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -119,8 +119,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_network_that_could_not_be_removed_is_not_given_to_the_next_workload() {
-        let (flows, network) = (super::super::tests::flows(), OwnNetwork(Ipv4Addr::new(10, 64, 99, 130)));
+    async fn does_not_reuse_unremoved_network() {
+        let (flows, network) = (super::super::tests::flows(), DedicatedNetwork(Ipv4Addr::new(10, 64, 99, 130)));
         // There is no such switch.
         assert!(flows.close_network(network).await.is_err());
         assert!(flows.closing().contains(&network));
@@ -128,14 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn the_next_agent_knows_a_network_by_its_name_and_touches_no_other() {
-        let network = OwnNetwork(Ipv4Addr::new(10, 64, 99, 130));
-        let Port { name, mac, .. } = network.port();
+    fn parses_only_own_network_names() {
+        let network = DedicatedNetwork(Ipv4Addr::new(10, 64, 99, 130));
+        let SupervisorPort { name, mac, .. } = network.port();
         assert_eq!((name.as_str(), mac.as_str()), ("nova-0a406382", "02:6e:0a:40:63:82"));
         assert!(name.len() < 16, "no interface can have a longer name");
-        assert_eq!(OwnNetwork::named(&name), Some(network));
+        assert_eq!(DedicatedNetwork::from_name(&name), Some(network));
         for other in ["node", "nova-node", "nova-a406382", "nova-0A406382", "nova-+a406382", "0a406382"] {
-            assert_eq!(OwnNetwork::named(other), None, "{other}");
+            assert_eq!(DedicatedNetwork::from_name(other), None, "{other}");
         }
     }
 }

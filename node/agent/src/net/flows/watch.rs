@@ -9,47 +9,47 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::network::namespaces;
-use super::{FlowError, Flows, NODE, SUPERVISOR};
+use super::{FlowError, FlowManager, NODE_FLOWS, SUPERVISOR_FLOWS};
 
 /// How often the switch is asked.
-const LOOK: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Flows {
+impl FlowManager {
     /// Changes when the flows of pods are lost.
-    pub(crate) fn losses(&self) -> watch::Receiver<()> {
-        self.lost.subscribe()
+    pub(crate) fn subscribe_flow_loss(&self) -> watch::Receiver<()> {
+        self.flows_lost.subscribe()
     }
 
     /// Sees to it that the switch has the flows of its ports, for ever.
-    pub(crate) async fn follow(self: Arc<Self>) -> Infallible {
-        let mut was_away = false;
+    pub(crate) async fn reconcile_forever(self: Arc<Self>) -> Infallible {
+        let mut was_failing = false;
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
             let restored = self.restore().await;
             if let Err(error) = &restored
-                && !was_away
+                && !was_failing
             {
                 tracing::warn!(%error, "nobody knows whether the switch has its flows");
             }
-            was_away = restored.is_err();
+            was_failing = restored.is_err();
         }
     }
 
     async fn restore(&self) -> Result<(), FlowError> {
-        let there = self.owners().await?;
-        for network in namespaces().filter(|network| !there.contains(&network.0)) {
+        let installed = self.installed_addresses().await?;
+        for network in namespaces().filter(|network| !installed.contains(&network.0)) {
             if !self.closing().contains(&network) {
                 // One that is being made has no port yet, and gets its flows with it.
-                let _ = self.apply(SUPERVISOR, &network.port(), network.0).await;
+                let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
             }
         }
-        if !there.contains(&self.shared.management) {
-            self.apply(SUPERVISOR, &self.shared, self.shared.management).await?;
+        if !installed.contains(&self.shared.management) {
+            self.apply(SUPERVISOR_FLOWS, &self.shared, self.shared.management).await?;
         }
-        if !there.contains(&Ipv4Addr::UNSPECIFIED) {
-            self.apply(NODE, &self.shared, Ipv4Addr::UNSPECIFIED).await?;
+        if !installed.contains(&Ipv4Addr::UNSPECIFIED) {
+            self.apply(NODE_FLOWS, &self.shared, Ipv4Addr::UNSPECIFIED).await?;
             tracing::warn!("the switch had lost its flows: they are added again");
-            self.lost.send_replace(());
+            self.flows_lost.send_replace(());
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::FlowError;
 
 /// How a supervisor's namespace reaches the VPC.
-pub(super) struct Way {
+pub(super) struct VpcRoute {
     pub(super) gateway: Ipv4Addr,
     pub(super) source: Ipv4Addr,
     pub(super) mac: String,
@@ -34,37 +34,37 @@ struct Link {
     mtu: u32,
 }
 
-impl Way {
-    pub(super) async fn find(namespace: Option<&Path>, resolver: Ipv4Addr) -> Result<Self, FlowError> {
-        let unknown = || FlowError::NoGateway(resolver);
-        let route: Route = ip(namespace, &["route", "get", &resolver.to_string()]).await?.ok_or_else(unknown)?;
-        let link: Link = ip(namespace, &["link", "show", "dev", &route.dev]).await?.ok_or_else(unknown)?;
-        let gateway = route.gateway.ok_or_else(unknown)?;
+impl VpcRoute {
+    pub(super) async fn discover(namespace: Option<&Path>, resolver: Ipv4Addr) -> Result<Self, FlowError> {
+        let no_gateway = || FlowError::NoGateway(resolver);
+        let route: Route = query_ip(namespace, &["route", "get", &resolver.to_string()]).await?.ok_or_else(no_gateway)?;
+        let link: Link = query_ip(namespace, &["link", "show", "dev", &route.dev]).await?.ok_or_else(no_gateway)?;
+        let gateway = route.gateway.ok_or_else(no_gateway)?;
         Ok(Self { gateway, source: route.prefsrc, mac: link.address, mtu: link.mtu })
     }
 }
 
 /// The first thing that `ip` tells.
-async fn ip<T: DeserializeOwned>(namespace: Option<&Path>, question: &[&str]) -> Result<Option<T>, FlowError> {
-    let said = match namespace.map(|path| format!("--net={}", path.display())) {
-        Some(net) => run("nsenter", &[[net.as_str(), "ip", "-json"].as_slice(), question].concat(), "").await?,
-        None => run("ip", &[["-json"].as_slice(), question].concat(), "").await?,
+async fn query_ip<T: DeserializeOwned>(namespace: Option<&Path>, args: &[&str]) -> Result<Option<T>, FlowError> {
+    let output = match namespace.map(|path| format!("--net={}", path.display())) {
+        Some(net) => run("nsenter", &[[net.as_str(), "ip", "-json"].as_slice(), args].concat(), "").await?,
+        None => run("ip", &[["-json"].as_slice(), args].concat(), "").await?,
     };
-    Ok(serde_json::from_str::<Vec<T>>(&said).unwrap_or_default().into_iter().next())
+    Ok(serde_json::from_str::<Vec<T>>(&output).unwrap_or_default().into_iter().next())
 }
 
 pub(super) async fn run(program: &'static str, arguments: &[&str], input: &str) -> Result<String, FlowError> {
-    let failed = |error| FlowError::Program(program, error);
+    let spawn_error = |error| FlowError::Spawn(program, error);
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(spawn_error)?;
     if let Some(mut stdin) = child.stdin.take() {
         // One that does not read to the end says why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
-    let output = child.wait_with_output().await.map_err(failed)?;
+    let output = child.wait_with_output().await.map_err(spawn_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(FlowError::Refused(program, String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    Err(FlowError::CommandFailed(program, String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }

@@ -2,36 +2,36 @@
 
 use nova_proto::control::State;
 
-use super::Life;
-use crate::generation::fixed_field_changed;
+use super::PodInstance;
+use crate::generation::changed_immutable_field;
 use crate::placement::Placement;
 use crate::pods::endpoint::endpoint;
-use crate::pods::{Node, Wanted};
+use crate::pods::{Node, DesiredState};
 
-impl Life {
+impl PodInstance {
     /// Whether `next` has another address or another supervisor, so that this one must let go of all before.
-    pub(super) fn moves(&self, next: &Placement) -> bool {
-        let now = &self.placement;
-        now.endpoint.ip != next.endpoint.ip || now.own_supervisor() != next.own_supervisor()
+    pub(super) fn relocates(&self, next: &Placement) -> bool {
+        let current = &self.placement;
+        current.endpoint.ip != next.endpoint.ip || current.dedicated_workload() != next.dedicated_workload()
     }
 
     /// Whether the guest must start anew. Supervisors take no boot back from DRAINING, nor from READY to PENDING.
-    pub(super) fn is_stale(&self, wanted: &Wanted, node: &Node) -> bool {
-        let goes_back = self.told == State::Ready && wanted.placement.endpoint.state == nova_model::State::Pending;
-        goes_back
-            || self.told == State::Draining
-            || self.restarts != wanted.restarts
-            || self.placement.needs_restart(&wanted.placement)
-            || wanted.placement.endpoint.generation > self.generation
-            || self.would_be_refused(&wanted.placement, node)
+    pub(super) fn is_stale(&self, desired: &DesiredState, node: &Node) -> bool {
+        let is_regression = self.published_state == State::Ready && desired.placement.endpoint.state == nova_model::State::Pending;
+        is_regression
+            || self.published_state == State::Draining
+            || self.restarts != desired.restarts
+            || self.placement.needs_restart(&desired.placement)
+            || desired.placement.endpoint.generation > self.generation
+            || self.changes_immutable_field(&desired.placement, node)
     }
 
     /// Whether supervisors take `next` only as a newer generation, for example because its identity is another one.
-    fn would_be_refused(&self, next: &Placement, node: &Node) -> bool {
-        let told = |placement: &Placement| {
-            let (backend, socket) = (node.backend(placement), node.delivery.decide(placement));
-            endpoint(placement, self.generation, &self.token, self.told, &backend, socket.as_ref())
+    fn changes_immutable_field(&self, next: &Placement, node: &Node) -> bool {
+        let to_endpoint = |placement: &Placement| {
+            let (backend, socket) = (node.backend(placement), node.delivery.resolve(placement));
+            endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
         };
-        self.placement != *next && fixed_field_changed(&told(&self.placement), &told(next)).is_some()
+        self.placement != *next && changed_immutable_field(&to_endpoint(&self.placement), &to_endpoint(next)).is_some()
     }
 }

@@ -4,63 +4,63 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Actor, Held, Life};
+use super::{PodActor, PodResources, PodInstance};
 use crate::children::BootRecord;
 use crate::pods::{Node, Phase};
 
 /// Supervisors that have lost an agent call the next one after 5 s at the latest.
-const CALL_AGAIN: Duration = Duration::from_secs(6);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
-impl Actor {
+impl PodActor {
     /// Goes on with the guest that an agent before us has started, if there is one.
     pub(super) fn resume(&mut self) {
         let adopted = self.node.adopted().remove(&self.uid());
         let Some(mut adopted) = adopted else { return };
-        self.node.guests.resume_boot(&mut adopted.guest, &self.folders, &adopted.placement.socket_file);
+        self.node.guests.resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement.socket_file);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
         // Its flows are added again: the switch may have lost them.
-        let held = Held { generation, address, routed: adopted.routed, passage: None, inherited, refused: false };
-        self.held = Some(held);
-        self.life = Some(Life {
+        let resources = PodResources { generation, address, routed: adopted.routed, flow_mode: None, inherited, flow_update_failed: false };
+        self.resources = Some(resources);
+        self.instance = Some(PodInstance {
             placement: adopted.placement,
             restarts: 0,
             generation,
             token: adopted.token.0,
             guest: adopted.guest,
-            told: adopted.told,
-            heard_by: Instant::now() + CALL_AGAIN,
-            is_settled: false,
+            published_state: adopted.published_state,
+            reconnect_deadline: Instant::now() + RECONNECT_TIMEOUT,
+            supervisor_started: false,
         });
-        self.show(Phase::Pending, generation, "taken over; waiting for a supervisor");
+        self.set_status(Phase::Pending, generation, "taken over; waiting for a supervisor");
     }
 
     /// Sees to it that a guest which was taken over has its own supervisor. If that cannot start, somebody may mend it meanwhile, so it is
     /// tried again and again.
-    pub(super) async fn settle(&mut self) {
-        let Some(life) = self.life.as_mut().filter(|life| !life.is_settled) else { return };
-        match self.node.settle_supervisor(&life.placement).await {
-            Ok(()) => life.is_settled = true,
-            Err(why) => self.status.send_modify(|status| status.reason = why),
+    pub(super) async fn ensure_supervisor(&mut self) {
+        let Some(instance) = self.instance.as_mut().filter(|instance| !instance.supervisor_started) else { return };
+        match self.node.ensure_supervisor(&instance.placement).await {
+            Ok(()) => instance.supervisor_started = true,
+            Err(reason) => self.status.send_modify(|status| status.reason = reason),
         }
     }
 }
 
 impl Node {
     /// Writes down what the next agent must know of a boot. This comes before supervisors are told, so that nobody goes back to less.
-    pub(super) fn write_down(&self, life: &Life, routed: bool) {
-        let pod_uid = life.placement.pod_uid();
-        self.children.pods.change(pod_uid, |pod| {
-            pod.generation = life.generation;
+    pub(super) fn persist_instance(&self, instance: &PodInstance, routed: bool) {
+        let pod_uid = instance.placement.pod_uid();
+        self.children.pods.update(pod_uid, |pod| {
+            pod.generation = instance.generation;
             pod.boot = Some(BootRecord {
-                placement: life.placement.written(),
-                token: self.children.are_kept.then(|| hex::encode(life.token)),
-                told: life.told as i32,
-                routed: routed.then_some(life.placement.endpoint.ip),
-                sandbox: life.guest.sandbox().map(str::to_owned),
-                vmm_user: self.children.users.of(pod_uid),
-                cid: self.children.cids.of(pod_uid),
-                link: self.link(&life.placement),
+                placement: instance.placement.to_json(),
+                token: self.children.outlive_agent.then(|| hex::encode(instance.token)),
+                told: instance.published_state as i32,
+                routed: routed.then_some(instance.placement.endpoint.ip),
+                sandbox: instance.guest.sandbox().map(str::to_owned),
+                vmm_user: self.children.users.get(pod_uid),
+                cid: self.children.cids.get(pod_uid),
+                link: self.link_record(&instance.placement),
             });
         });
     }

@@ -24,85 +24,85 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::endpoint::endpoint;
-use super::{Entry, Goal, Node, Phase, PodStatus, Wanted};
-use crate::failure::{Failure, NoProfile};
-use crate::guest::{Boot, Guest, PodFolders};
+use super::{SandboxAssignment, Goal, Node, Phase, PodStatus, DesiredState};
+use crate::failure::{FailureReason, MissingProfileError};
+use crate::guest::{BootSpec, Guest, PodDirs};
 use crate::history::Step;
-use crate::net::flows::Passage;
+use crate::net::flows::IngressMode;
 use crate::placement::Placement;
 
-pub(super) struct Actor {
+pub(super) struct PodActor {
     node: Arc<Node>,
-    orders: watch::Receiver<Wanted>,
+    desired_rx: watch::Receiver<DesiredState>,
     acks: watch::Receiver<u64>,
     /// Tells when the switch has lost the pod's flows.
-    losses: Option<watch::Receiver<()>>,
+    flow_losses: Option<watch::Receiver<()>>,
     status: watch::Sender<PodStatus>,
-    folders: PodFolders,
-    life: Option<Life>,
+    dirs: PodDirs,
+    instance: Option<PodInstance>,
     /// What the node holds for the pod, also between two boots.
-    held: Option<Held>,
+    resources: Option<PodResources>,
     /// The order that failed: not tried again until there is another one.
-    failed: Option<Wanted>,
+    failed: Option<DesiredState>,
     /// The last order to enter a sandbox that was followed.
-    entered: Option<Entry>,
+    last_sandbox: Option<SandboxAssignment>,
 }
 
 /// One boot of the pod.
-struct Life {
+struct PodInstance {
     placement: Placement,
     restarts: u64,
     generation: u64,
     token: [u8; 16],
     guest: Guest,
-    told: State,
+    published_state: State,
     /// By when its supervisors are connected, if they can be: those of an agent before us call this one first.
-    heard_by: Instant,
+    reconnect_deadline: Instant,
     /// Whether the supervisor that we start for it was started, or none is to be.
-    is_settled: bool,
+    supervisor_started: bool,
 }
 
 /// An endpoint in the table, and the address in it.
 #[derive(Clone, Copy)]
-struct Held {
+struct PodResources {
     generation: u64,
     address: IpAddr,
     routed: bool,
     /// What the switch lets in, where there is one.
-    passage: Option<Passage>,
+    flow_mode: Option<IngressMode>,
     /// Whether an agent before us may have given it flows.
     inherited: bool,
     /// Whether the switch refused more than that.
-    refused: bool,
+    flow_update_failed: bool,
 }
 
-impl Actor {
+impl PodActor {
     pub(super) fn new(
         node: Arc<Node>,
-        orders: watch::Receiver<Wanted>,
+        desired_rx: watch::Receiver<DesiredState>,
         status: watch::Sender<PodStatus>,
-        folders: PodFolders,
+        dirs: PodDirs,
     ) -> Self {
         let acks = node.table.changes();
-        let losses = node.flows.as_ref().map(|flows| flows.losses());
-        Self { node, orders, acks, losses, status, folders, life: None, held: None, failed: None, entered: None }
+        let flow_losses = node.flows.as_ref().map(|flows| flows.subscribe_flow_loss());
+        Self { node, desired_rx, acks, flow_losses, status, dirs, instance: None, resources: None, failed: None, last_sandbox: None }
     }
 
     pub(super) async fn run(mut self) {
         self.resume();
         loop {
             self.acks.mark_unchanged();
-            let wanted = self.orders.borrow_and_update().clone();
-            if self.failed.as_ref().is_some_and(|failed| *failed != wanted) {
+            let desired = self.desired_rx.borrow_and_update().clone();
+            if self.failed.as_ref().is_some_and(|failed| *failed != desired) {
                 self.failed = None;
             }
-            if wanted.is_up() {
-                self.go_up(&wanted).await;
+            if desired.is_up() {
+                self.reconcile_up(&desired).await;
             } else {
-                self.take_down(wanted.goal).await;
+                self.reconcile_down(desired.goal).await;
                 // No await between this look and the return: an order that brings the pod back is seen, or finds no task.
-                if matches!(self.orders.borrow().goal, Goal::Gone | Goal::Killed) {
-                    self.node.children.pod_has_gone(&self.uid());
+                if matches!(self.desired_rx.borrow().goal, Goal::Removed | Goal::Killed) {
+                    self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
                     return;
                 }
@@ -112,93 +112,93 @@ impl Actor {
     }
 
     /// One step towards what is wanted; waiting for answers happens outside.
-    async fn go_up(&mut self, wanted: &Wanted) {
+    async fn reconcile_up(&mut self, desired: &DesiredState) {
         if self.failed.is_some() {
             return;
         }
-        let stale = self.life.as_ref().is_some_and(|life| life.is_stale(wanted, &self.node));
+        let stale = self.instance.as_ref().is_some_and(|instance| instance.is_stale(desired, &self.node));
         if stale {
-            let moves = self.life.as_ref().is_some_and(|life| life.moves(&wanted.placement));
-            self.end_life(wanted.goal, moves).await;
-            if moves {
+            let relocating = self.instance.as_ref().is_some_and(|instance| instance.relocates(&desired.placement));
+            self.stop_instance(desired.goal, relocating).await;
+            if relocating {
                 // What one supervisor leaves there is not for the next.
-                self.folders.remove(true);
+                self.dirs.remove(true);
             }
-            self.orders.mark_changed();
+            self.desired_rx.mark_changed();
             return;
         }
-        if self.life.is_none() {
-            let needs_sandbox = self.node.guests.need_sandbox() && !wanted.placement.is_container();
-            if needs_sandbox && (wanted.sandbox.is_none() || wanted.sandbox == self.entered) {
+        if self.instance.is_none() {
+            let needs_sandbox = self.node.guests.needs_sandbox() && !desired.placement.is_container();
+            if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
-                return self.show(Phase::Starting, generation, "waiting for `nova-agent sandbox` to name its sandbox");
+                return self.set_status(Phase::Starting, generation, "waiting for `nova-agent sandbox` to name its sandbox");
             }
-            self.start(wanted).await;
+            self.start(desired).await;
         }
-        self.settle().await;
-        self.route().await;
-        self.let_in(&wanted.placement).await;
-        self.advance(wanted);
+        self.ensure_supervisor().await;
+        self.ensure_route().await;
+        self.update_flows(&desired.placement).await;
+        self.advance(desired);
     }
 
-    async fn start(&mut self, wanted: &Wanted) {
-        let placement = wanted.placement.clone();
+    async fn start(&mut self, desired: &DesiredState) {
+        let placement = desired.placement.clone();
         let generation = self.node.next_generation(placement.pod_uid(), placement.endpoint.generation);
-        if !self.take_address(&placement, generation).await {
+        if !self.acquire_address(&placement, generation).await {
             return;
         }
-        self.entered.clone_from(&wanted.sandbox);
-        self.show(Phase::Starting, generation, "");
-        let token = match placement.boot_token.map(|token| token.0).map_or_else(fresh_token, Ok) {
+        self.last_sandbox.clone_from(&desired.sandbox);
+        self.set_status(Phase::Starting, generation, "");
+        let token = match placement.boot_token.map(|token| token.0).map_or_else(random_token, Ok) {
             Ok(token) => token,
-            Err(error) => return self.fail(wanted, generation, Failure::VmBootFailed, &error.to_string()),
+            Err(error) => return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string()),
         };
-        let sandbox = wanted.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
+        let sandbox = desired.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
         let guest = match self.boot(&placement, token, generation, sandbox).await {
             Ok(guest) => guest,
             Err(error) => {
                 self.unregister().await;
-                self.folders.remove(true);
+                self.dirs.remove(true);
                 self.release_address();
-                return self.fail(wanted, generation, Failure::of_boot(&error), &format!("{error:#}"));
+                return self.fail(desired, generation, FailureReason::from_boot_error(&error), &format!("{error:#}"));
             }
         };
-        if let Some(held) = &mut self.held {
-            held.generation = generation;
-            (held.passage, held.inherited) = (None, false);
+        if let Some(resources) = &mut self.resources {
+            resources.generation = generation;
+            (resources.flow_mode, resources.inherited) = (None, false);
         }
-        let told = State::Unspecified;
-        let (restarts, heard_by) = (wanted.restarts, Instant::now());
-        self.life = Some(Life { placement, restarts, generation, token, guest, told, heard_by, is_settled: true });
-        self.tell(State::Pending, Step::Pending);
-        let configured = match &mut self.life {
-            Some(life) => life.guest.configure().await,
+        let published_state = State::Unspecified;
+        let (restarts, reconnect_deadline) = (desired.restarts, Instant::now());
+        self.instance = Some(PodInstance { placement, restarts, generation, token, guest, published_state, reconnect_deadline, supervisor_started: true });
+        self.publish(State::Pending, Step::Pending);
+        let configured = match &mut self.instance {
+            Some(instance) => instance.guest.configure().await,
             None => Ok(()),
         };
         if let Err(error) = configured {
             // Whose word would a drain wait for? Nobody knows what runs in there.
-            self.end_life(Goal::Killed, true).await;
-            return self.fail(wanted, generation, Failure::VmBootFailed, &error.to_string());
+            self.stop_instance(Goal::Killed, true).await;
+            return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string());
         }
-        self.show(Phase::Pending, generation, "waiting for a supervisor to reach the guest");
+        self.set_status(Phase::Pending, generation, "waiting for a supervisor to reach the guest");
     }
 
     /// Takes the pod's address; gives up, and says no, when the order changes meanwhile.
-    async fn take_address(&mut self, placement: &Placement, generation: u64) -> bool {
+    async fn acquire_address(&mut self, placement: &Placement, generation: u64) -> bool {
         let node = Arc::clone(&self.node);
         let (ip, uid) = (placement.endpoint.ip, placement.pod_uid());
         // Between two boots the table still has the former generation, which goes if this one fails.
-        let nothing = Held { generation, address: ip, routed: false, passage: None, inherited: false, refused: false };
-        self.held = Some(Held { address: ip, refused: false, ..self.held.unwrap_or(nothing) });
+        let initial = PodResources { generation, address: ip, routed: false, flow_mode: None, inherited: false, flow_update_failed: false };
+        self.resources = Some(PodResources { address: ip, flow_update_failed: false, ..self.resources.unwrap_or(initial) });
         if node.ipam.try_acquire(ip, uid).is_ok() {
             return true;
         }
-        node.history.add(placement.pod_uid(), generation, Step::WaitingForIp, placement.endpoint.ip.to_string());
-        self.show(Phase::WaitingForIp, generation, "the address is another pod's, or rests after one");
+        node.history.record(placement.pod_uid(), generation, Step::WaitingForIp, placement.endpoint.ip.to_string());
+        self.set_status(Phase::WaitingForIp, generation, "the address is another pod's, or rests after one");
         tokio::select! {
             () = node.ipam.acquire(ip, uid) => true,
-            _ = self.orders.changed() => {
-                self.orders.mark_changed();
+            _ = self.desired_rx.changed() => {
+                self.desired_rx.mark_changed();
                 false
             }
         }
@@ -216,112 +216,112 @@ impl Actor {
             // Nothing comes in that was meant for the last one with this address, whatever became of it.
             flows.remove(placement.endpoint.ip).await?;
         }
-        children.guest_starts(uid, generation);
-        let vmm_user = children.users.give(uid).await.map_err(anyhow::Error::msg)?;
-        let cid = self.node.guests.need_cid().then(|| children.cids.give(uid)).transpose();
+        children.on_guest_start(uid, generation);
+        let vmm_user = children.users.allocate(uid).await.map_err(anyhow::Error::msg)?;
+        let cid = self.node.guests.needs_cid().then(|| children.cids.allocate(uid)).transpose();
         let cid = cid.map_err(anyhow::Error::msg)?;
-        self.node.settle_supervisor(placement).await.map_err(anyhow::Error::msg)?;
+        self.node.ensure_supervisor(placement).await.map_err(anyhow::Error::msg)?;
         // Only now is it certain whose group they get.
-        self.folders = self.node.folders(placement);
-        self.folders.make(&placement.socket_file, vmm_user)?;
+        self.dirs = self.node.dirs(placement);
+        self.dirs.create(&placement.socket_file, vmm_user)?;
         if let Some(syscalls) = &self.node.syscalls {
             // Now: its supervisor makes a socket in the pod's folder, which the guest will ask for.
-            syscalls.admit(placement, generation, &token, &self.node.backend(placement)).map_err(NoProfile)?;
+            syscalls.admit(placement, generation, &token, &self.node.backend(placement)).map_err(MissingProfileError)?;
         }
-        self.node.history.add(uid, generation, Step::FoldersMade, "");
+        self.node.history.record(uid, generation, Step::FoldersMade, "");
         let ports = &self.node.link_ports(placement);
-        let boot = Boot { placement, token, ports, folders: &self.folders, vmm_user, cid, children, sandbox };
+        let boot = BootSpec { placement, token, ports, dirs: &self.dirs, vmm_user, cid, children, sandbox };
         let guest = self.node.guests.start(&boot).await?;
         if let Some(cid) = guest.cid() {
-            children.cids.keep(uid, cid);
+            children.cids.reserve(uid, cid);
         }
         let pids: Vec<_> = guest.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
-        self.node.history.add(uid, generation, Step::GuestStarted, pids.join(", "));
+        self.node.history.record(uid, generation, Step::GuestStarted, pids.join(", "));
         Ok(guest)
     }
 
     /// Tells the supervisor what the answers so far allow.
-    fn advance(&mut self, wanted: &Wanted) {
-        let Some(life) = &mut self.life else { return };
-        let changed = life.placement != wanted.placement;
-        life.placement = wanted.placement.clone();
-        let (uid, generation, told) = (life.placement.pod_uid().to_owned(), life.generation, life.told);
+    fn advance(&mut self, desired: &DesiredState) {
+        let Some(instance) = &mut self.instance else { return };
+        let changed = instance.placement != desired.placement;
+        instance.placement = desired.placement.clone();
+        let (uid, generation, published_state) = (instance.placement.pod_uid().to_owned(), instance.generation, instance.published_state);
         let table = Arc::clone(&self.node.table);
         let reached = |phases: &[control::Phase]| table.any_reached(&uid, generation, phases);
-        if wanted.placement.endpoint.state == nova_model::State::Pending {
+        if desired.placement.endpoint.state == nova_model::State::Pending {
             if changed {
-                self.tell(State::Pending, Step::Pending);
+                self.publish(State::Pending, Step::Pending);
             }
-            return self.show(Phase::Pending, generation, "placed as pending");
+            return self.set_status(Phase::Pending, generation, "placed as pending");
         }
-        match told {
+        match published_state {
             State::Pending if self.is_open() && reached(&[control::Phase::Healthy, control::Phase::Serving]) => {
-                self.node.history.add(&uid, generation, Step::Healthy, "");
-                self.tell(State::Ready, Step::Ready);
-                self.show(Phase::Ready, generation, "waiting for a supervisor to serve it");
+                self.node.history.record(&uid, generation, Step::Healthy, "");
+                self.publish(State::Ready, Step::Ready);
+                self.set_status(Phase::Ready, generation, "waiting for a supervisor to serve it");
             }
-            _ if changed => self.tell(told, Step::Updated),
+            _ if changed => self.publish(published_state, Step::Updated),
             _ => {}
         }
-        if told == State::Ready {
-            self.note_serving(&uid, generation, reached(&[control::Phase::Serving]));
+        if published_state == State::Ready {
+            self.update_running(&uid, generation, reached(&[control::Phase::Serving]));
         }
     }
 
     /// READY is our order, SERVING is the proof. A running pod stays so while a supervisor is away or restarts.
-    fn note_serving(&self, uid: &str, generation: u64, serves: bool) {
-        let already = self.status.borrow().phase == Phase::Running;
-        if serves && !already {
-            self.node.history.add(uid, generation, Step::Running, "");
-            self.show(Phase::Running, generation, "");
+    fn update_running(&self, uid: &str, generation: u64, is_serving: bool) {
+        let was_running = self.status.borrow().phase == Phase::Running;
+        if is_serving && !was_running {
+            self.node.history.record(uid, generation, Step::Running, "");
+            self.set_status(Phase::Running, generation, "");
         }
     }
 
     /// Waits for another order, an answer, or the guest's unexpected end.
     async fn wait(&mut self) {
-        let guest_ends = async {
-            match &self.life {
-                Some(life) => life.guest.ended().await,
+        let guest_exit = async {
+            match &self.instance {
+                Some(instance) => instance.guest.wait_for_exit().await,
                 None => std::future::pending().await,
             }
         };
-        let is_unsettled = self.life.as_ref().is_some_and(|life| !life.is_settled);
-        let refused = is_unsettled || self.held.is_some_and(|held| held.refused);
-        let how = tokio::select! {
-            _ = self.orders.changed() => return self.orders.mark_changed(),
+        let supervisor_pending = self.instance.as_ref().is_some_and(|instance| !instance.supervisor_started);
+        let needs_retry = supervisor_pending || self.resources.is_some_and(|resources| resources.flow_update_failed);
+        let exit_reason = tokio::select! {
+            _ = self.desired_rx.changed() => return self.desired_rx.mark_changed(),
             _ = self.acks.changed() => return,
-            () = Self::again(refused) => return,
-            () = Self::lost(&mut self.losses) => return self.let_in_anew(),
-            how = guest_ends => how,
+            () = Self::retry_delay(needs_retry) => return,
+            () = Self::flows_lost(&mut self.flow_losses) => return self.invalidate_flows(),
+            exit_reason = guest_exit => exit_reason,
         };
-        let generation = self.life.as_ref().map_or(0, |life| life.generation);
-        let wanted = self.orders.borrow().clone();
-        self.end_life(wanted.goal, true).await;
-        self.fail(&wanted, generation, Failure::GuestEnded, &how);
+        let generation = self.instance.as_ref().map_or(0, |instance| instance.generation);
+        let desired = self.desired_rx.borrow().clone();
+        self.stop_instance(desired.goal, true).await;
+        self.fail(&desired, generation, FailureReason::GuestEnded, &exit_reason);
     }
 
-    fn tell(&mut self, state: State, step: Step) {
-        let Some(life) = &mut self.life else { return };
-        life.told = state;
-        self.node.write_down(life, self.held.is_some_and(|held| held.routed));
-        let (backend, socket) = (self.node.backend(&life.placement), self.node.delivery.decide(&life.placement));
-        let told = endpoint(&life.placement, life.generation, &life.token, state, &backend, socket.as_ref());
-        self.node.table.upsert(told);
+    fn publish(&mut self, state: State, step: Step) {
+        let Some(instance) = &mut self.instance else { return };
+        instance.published_state = state;
+        self.node.persist_instance(instance, self.resources.is_some_and(|resources| resources.routed));
+        let (backend, socket) = (self.node.backend(&instance.placement), self.node.delivery.resolve(&instance.placement));
+        let entry = endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
+        self.node.table.upsert(entry);
         self.status.send_modify(|status| status.socket = socket);
-        self.node.history.add(life.placement.pod_uid(), life.generation, step, "");
+        self.node.history.record(instance.placement.pod_uid(), instance.generation, step, "");
     }
 
-    fn fail(&mut self, wanted: &Wanted, generation: u64, failure: Failure, why: &str) {
-        self.node.history.add(wanted.placement.pod_uid(), generation, Step::Failed, why);
-        let remedy = format!("{why}; then `nova-agent restart {}`", wanted.placement.pod_uid());
-        self.show(Phase::Failed, generation, &remedy);
+    fn fail(&mut self, desired: &DesiredState, generation: u64, failure: FailureReason, cause: &str) {
+        self.node.history.record(desired.placement.pod_uid(), generation, Step::Failed, cause);
+        let remedy = format!("{cause}; then `nova-agent restart {}`", desired.placement.pod_uid());
+        self.set_status(Phase::Failed, generation, &remedy);
         self.status.send_modify(|status| status.failure = Some(failure));
-        self.failed = Some(wanted.clone());
+        self.failed = Some(desired.clone());
     }
 
-    fn show(&self, phase: Phase, generation: u64, reason: &str) {
-        let pids = self.life.as_ref().map(|life| life.guest.pids()).unwrap_or_default();
-        let address = self.orders.borrow().placement.endpoint.ip.to_string();
+    fn set_status(&self, phase: Phase, generation: u64, reason: &str) {
+        let pids = self.instance.as_ref().map(|instance| instance.guest.pids()).unwrap_or_default();
+        let address = self.desired_rx.borrow().placement.endpoint.ip.to_string();
         self.status.send_modify(|status| {
             status.phase = phase;
             status.failure = None;
@@ -333,7 +333,7 @@ impl Actor {
     }
 }
 
-fn fresh_token() -> Result<[u8; 16], getrandom::Error> {
+fn random_token() -> Result<[u8; 16], getrandom::Error> {
     let mut token = [0; 16];
     getrandom::fill(&mut token).map(|()| token)
 }

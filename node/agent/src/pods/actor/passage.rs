@@ -6,70 +6,70 @@ use std::time::Duration;
 use nova_proto::control::{Phase, State};
 use tokio::sync::watch;
 
-use super::hold::HAVE_SVID;
-use super::{Actor, Held};
+use super::hold::PHASES_WITH_SVID;
+use super::{PodActor, PodResources};
 use crate::history::Step;
-use crate::net::flows::Passage;
+use crate::net::flows::IngressMode;
 use crate::placement::Placement;
 
 /// What was refused is tried again after this time.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl Actor {
+impl PodActor {
     /// Lets in whom the endpoint may have by now. A pod that nobody could call is not told READY: see [`Self::is_open`].
-    pub(super) async fn let_in(&mut self, wanted: &Placement) {
-        let Some(life) = &self.life else { return };
+    pub(super) async fn update_flows(&mut self, desired: &Placement) {
+        let Some(instance) = &self.instance else { return };
         let (uid, table) = (self.uid(), Arc::clone(&self.node.table));
-        let reached = |phases: &[Phase]| table.any_reached(&uid, life.generation, phases);
-        let has_svid = reached(&HAVE_SVID);
-        let serves = life.told == State::Ready || reached(&[Phase::Healthy, Phase::Serving]);
-        let open = serves && wanted.endpoint.state != nova_model::State::Pending;
-        if has_svid && self.held.is_some_and(|held| held.passage.is_none()) {
-            self.pass(Passage::Replies).await;
+        let reached = |phases: &[Phase]| table.any_reached(&uid, instance.generation, phases);
+        let has_svid = reached(&PHASES_WITH_SVID);
+        let is_healthy = instance.published_state == State::Ready || reached(&[Phase::Healthy, Phase::Serving]);
+        let open = is_healthy && desired.endpoint.state != nova_model::State::Pending;
+        if has_svid && self.resources.is_some_and(|resources| resources.flow_mode.is_none()) {
+            self.set_flow_mode(IngressMode::Replies).await;
         }
-        if self.held.is_some_and(|held| held.passage.is_some()) {
-            self.pass(if open { Passage::Everybody } else { Passage::Replies }).await;
+        if self.resources.is_some_and(|resources| resources.flow_mode.is_some()) {
+            self.set_flow_mode(if open { IngressMode::All } else { IngressMode::Replies }).await;
         }
     }
 
     /// Keeps new callers out while the open connections end.
-    pub(super) async fn let_nobody_new_in(&mut self) {
-        if self.held.is_some_and(|held| held.inherited && held.passage.is_none()) {
+    pub(super) async fn block_new_connections(&mut self) {
+        if self.resources.is_some_and(|resources| resources.inherited && resources.flow_mode.is_none()) {
             // The switch may have lost what the next step changes.
-            self.pass(Passage::Replies).await;
+            self.set_flow_mode(IngressMode::Replies).await;
         }
-        if self.held.is_some_and(|held| held.passage.is_some()) {
-            self.pass(Passage::OpenConnections).await;
+        if self.resources.is_some_and(|resources| resources.flow_mode.is_some()) {
+            self.set_flow_mode(IngressMode::Established).await;
         }
     }
 
     /// Whether callers get through to the pod.
     pub(super) fn is_open(&self) -> bool {
-        self.node.flows.is_none() || self.held.is_some_and(|held| held.passage == Some(Passage::Everybody))
+        self.node.flows.is_none() || self.resources.is_some_and(|resources| resources.flow_mode == Some(IngressMode::All))
     }
 
     /// Removes the pod's flows. What cannot be removed now must go before the address is used again: `boot` sees to it.
-    pub(super) async fn shut(&mut self, held: Held) -> Held {
+    pub(super) async fn remove_flows(&mut self, resources: PodResources) -> PodResources {
         let node = Arc::clone(&self.node);
-        let has_flows = held.passage.is_some() || held.inherited;
-        let Some(flows) = node.flows.as_ref().filter(|_| has_flows) else { return held };
-        let (step, detail) = match flows.remove(held.address).await {
-            Ok(()) => (Step::FlowsRemoved, held.address.to_string()),
+        let has_flows = resources.flow_mode.is_some() || resources.inherited;
+        let Some(flows) = node.flows.as_ref().filter(|_| has_flows) else { return resources };
+        let (step, detail) = match flows.remove(resources.address).await {
+            Ok(()) => (Step::FlowsRemoved, resources.address.to_string()),
             Err(error) => (Step::Failed, error.to_string()),
         };
-        node.history.add(&self.uid(), held.generation, step, detail);
-        let held = Held { passage: None, inherited: false, refused: false, ..held };
-        self.held = Some(held);
-        held
+        node.history.record(&self.uid(), resources.generation, step, detail);
+        let resources = PodResources { flow_mode: None, inherited: false, flow_update_failed: false, ..resources };
+        self.resources = Some(resources);
+        resources
     }
 
     /// Ends when what was refused should be tried again, such as a flow by the switch.
-    pub(super) async fn again(refused: bool) {
-        if refused { tokio::time::sleep(AGAIN).await } else { std::future::pending().await }
+    pub(super) async fn retry_delay(needs_retry: bool) {
+        if needs_retry { tokio::time::sleep(RETRY_DELAY).await } else { std::future::pending().await }
     }
 
     /// Ends when the switch has lost the pod's flows.
-    pub(super) async fn lost(losses: &mut Option<watch::Receiver<()>>) {
+    pub(super) async fn flows_lost(losses: &mut Option<watch::Receiver<()>>) {
         let Some(losses) = losses else { return std::future::pending().await };
         if losses.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -77,27 +77,27 @@ impl Actor {
     }
 
     /// The next step adds the flows again.
-    pub(super) fn let_in_anew(&mut self) {
-        self.held = self.held.map(|held| Held { passage: None, inherited: true, ..held });
+    pub(super) fn invalidate_flows(&mut self) {
+        self.resources = self.resources.map(|resources| PodResources { flow_mode: None, inherited: true, ..resources });
     }
 
-    async fn pass(&mut self, passage: Passage) {
+    async fn set_flow_mode(&mut self, flow_mode: IngressMode) {
         let node = Arc::clone(&self.node);
         let Some(flows) = &node.flows else { return };
-        let Some(held) = self.held.filter(|held| held.passage != Some(passage)) else { return };
+        let Some(resources) = self.resources.filter(|resources| resources.flow_mode != Some(flow_mode)) else { return };
         let uid = self.uid();
-        let own = node.supervisors.network_of_pod(&uid);
-        let result = flows.let_in(held.address, own, passage).await;
+        let network = node.supervisors.network_of_pod(&uid);
+        let result = flows.set_ingress(resources.address, network, flow_mode).await;
         match &result {
-            Ok(()) => node.history.add(&uid, held.generation, passage.step(), held.address.to_string()),
+            Ok(()) => node.history.record(&uid, resources.generation, flow_mode.step(), resources.address.to_string()),
             // Once, and not each time that it is tried again.
-            Err(error) if !held.refused => {
-                node.history.add(&uid, held.generation, Step::Failed, error.to_string());
+            Err(error) if !resources.flow_update_failed => {
+                node.history.record(&uid, resources.generation, Step::Failed, error.to_string());
                 self.status.send_modify(|status| status.reason = error.to_string());
             }
             Err(_) => {}
         }
-        let passage = if result.is_ok() { Some(passage) } else { held.passage };
-        self.held = Some(Held { passage, refused: result.is_err(), ..held });
+        let flow_mode = if result.is_ok() { Some(flow_mode) } else { resources.flow_mode };
+        self.resources = Some(PodResources { flow_mode, flow_update_failed: result.is_err(), ..resources });
     }
 }

@@ -3,24 +3,24 @@
 use std::path::Path;
 
 use super::*;
-use crate::children::Records;
+use crate::children::RecordStore;
 
-fn own_in(folder: &Path, first: u32) -> (Own, Arc<Start>) {
-    let own = Own {
-        template: folder.join("missing"),
-        dir: folder.to_owned(),
+fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLauncher>) {
+    let supervisors = DedicatedSupervisors {
+        template: dir.join("missing"),
+        dir: dir.to_owned(),
         users: Some(IdRange { first, last: first + 9 }),
         first_port: 15_100,
         switch: None,
-        guest_root: folder.to_owned(),
-        sources: Sources::default(),
-        table: Arc::new(Table::new(1)),
+        guest_root: dir.to_owned(),
+        sources: SecretSources::default(),
+        table: Arc::new(EndpointTable::new(1)),
         state: Mutex::default(),
-        turn: RwLock::default(),
+        lifecycle_lock: RwLock::default(),
     };
-    let records = Records::open(folder, false).expect("opened").0;
-    let (run_dir, program) = (folder.to_owned(), PathBuf::new());
-    (own, Arc::new(Start { self_exe: "/bin/true".into(), program, namespace: None, run_dir, records }))
+    let store = RecordStore::open(dir, false).expect("opened").0;
+    let (run_dir, program) = (dir.to_owned(), PathBuf::new());
+    (supervisors, Arc::new(SupervisorLauncher { self_exe: "/bin/true".into(), program, namespace: None, run_dir, records: store }))
 }
 
 fn id(workload: &str) -> WorkloadId {
@@ -28,50 +28,50 @@ fn id(workload: &str) -> WorkloadId {
 }
 
 /// Supervisors that an agent before has left: name, number and user.
-fn left<const N: usize>(all: [(&str, u32, u32); N]) -> BTreeMap<String, SupervisorRecord> {
+fn records<const N: usize>(entries: [(&str, u32, u32); N]) -> BTreeMap<String, SupervisorRecord> {
     let record =
         |number, user| SupervisorRecord { number: Some(number), user: Some(user), ..SupervisorRecord::default() };
-    all.map(|(name, number, user)| (name.to_owned(), record(number, user))).into()
+    entries.map(|(name, number, user)| (name.to_owned(), record(number, user))).into()
 }
 
 #[tokio::test]
-async fn a_supervisor_that_never_started_keeps_no_user_when_its_pod_is_gone() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (mut own, start) = own_in(folder.path(), 500);
-    own.users = Some(IdRange { first: 500, last: 500 });
-    let needs = async |pod: &str, workload: &str| {
+async fn releases_uid_after_failed_start() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (mut supervisors, launcher) = fixture(dir.path(), 500);
+    supervisors.users = Some(IdRange { first: 500, last: 500 });
+    let try_start = async |pod: &str, workload: &str| {
         let workload = id(workload);
-        assert!(own.no_longer_needed(pod, Some(&workload)).is_none());
-        own.need(&workload, &start, || None).await.expect_err("there is no template")
+        assert!(supervisors.take_unneeded(pod, Some(&workload)).is_none());
+        supervisors.ensure_running(&workload, &launcher, || None).await.expect_err("there is no template")
     };
-    assert!(needs("pod-a", "a").await.contains("--dedicated-config"));
-    assert!(needs("pod-b", "b").await.contains("--dedicated-users"), "a pod still wants the only one");
-    assert!(own.no_longer_needed("pod-a", None).is_none());
-    assert!(needs("pod-b", "b").await.contains("--dedicated-config"), "it is free again");
+    assert!(try_start("pod-a", "a").await.contains("--dedicated-config"));
+    assert!(try_start("pod-b", "b").await.contains("--dedicated-users"), "a pod still wants the only one");
+    assert!(supervisors.take_unneeded("pod-a", None).is_none());
+    assert!(try_start("pod-b", "b").await.contains("--dedicated-config"), "it is free again");
 }
 
 #[tokio::test]
-async fn who_serves_keeps_its_user_when_the_agent_counts_from_another_one() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (own, start) = own_in(folder.path(), 500);
-    own.remember(&left([("far", 0, 600), ("near", 1, 502)]));
-    assert_eq!(own.seat(&id("near"), &start).await, Ok(Seat { number: 1, user: Some(502) }));
-    assert_eq!(own.seat(&id("next"), &start).await, Ok(Seat { number: 3, user: Some(503) }));
-    assert!(own.seat(&id("far"), &start).await.expect_err("it may be somebody else's").contains("user 600"));
-    assert_eq!([502, 504, 600].map(|user| own.is_free(user)), [false, true, false]);
+async fn keeps_uids_when_range_changes() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (supervisors, launcher) = fixture(dir.path(), 500);
+    supervisors.restore(&records([("far", 0, 600), ("near", 1, 502)]));
+    assert_eq!(supervisors.allocate(&id("near"), &launcher).await, Ok(Allocation { index: 1, user: Some(502) }));
+    assert_eq!(supervisors.allocate(&id("next"), &launcher).await, Ok(Allocation { index: 3, user: Some(503) }));
+    assert!(supervisors.allocate(&id("far"), &launcher).await.expect_err("it may be somebody else's").contains("user 600"));
+    assert_eq!([502, 504, 600].map(|user| supervisors.is_free(user)), [false, true, false]);
 }
 
 #[tokio::test]
-async fn a_folder_is_taken_from_who_serves_another_workload_and_nothing_else_is() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let ours = nix::unistd::geteuid().as_raw();
-    let (own, start) = own_in(folder.path(), ours);
-    own.remember(&left([("serves", 0, ours)]));
-    let both = ["serves", "next"].map(|name| folder.path().join(name).join(OWN));
-    for own in &both {
-        folders::make(own, 0o755, None, None).expect("made");
+async fn locks_dir_owned_by_reassigned_uid() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let agent_uid = nix::unistd::geteuid().as_raw();
+    let (supervisors, launcher) = fixture(dir.path(), agent_uid);
+    supervisors.restore(&records([("serves", 0, agent_uid)]));
+    let dirs = ["serves", "next"].map(|name| dir.path().join(name).join(PRIVATE_DIR));
+    for path in &dirs {
+        folders::create(path, 0o755, None, None).expect("made");
     }
-    own.seat(&id("next"), &start).await.expect("a seat");
-    let modes = both.map(|own| fs::metadata(own).expect("it is there").permissions().mode() & 0o777);
+    supervisors.allocate(&id("next"), &launcher).await.expect("a seat");
+    let modes = dirs.map(|path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777);
     assert_eq!(modes, [0o755, 0o700]);
 }

@@ -9,16 +9,16 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use nova_profile::{Change, ProfileError, Role};
 
-use super::{HELD, REFUSED, files};
+use super::{EXIT_HELD, EXIT_REJECTED, files};
 
 #[derive(Subcommand)]
-pub(super) enum Profile {
+pub(super) enum ProfileCommand {
     /// Propose a profile that allows what the audit log shows of an app
-    Propose(sources::Propose),
+    Propose(sources::ProposeArgs),
     /// Read the seccomp profile of OCI, Docker or the Security Profiles Operator
-    Import(sources::Import),
+    Import(sources::ImportArgs),
     /// Write the seccomp part for container runtimes
-    Export(sources::Export),
+    Export(sources::ExportArgs),
     /// List what a profile allows that the live one does not, and who must approve it: exit 0 nobody, 3 somebody
     Diff {
         /// The profile
@@ -31,9 +31,9 @@ pub(super) enum Profile {
         json: bool,
     },
     /// Approve a profile with your key
-    Approve(release::Approve),
+    Approve(release::ApproveArgs),
     /// Sign a profile whose changes are approved, for nodes
-    Sign(release::Sign),
+    Sign(release::SignArgs),
     /// Check a signed profile as a node does: exit 2 when it is refused
     Verify {
         /// The signed file
@@ -47,38 +47,38 @@ pub(super) enum Profile {
 }
 
 /// Runs a command. What a profile is refused for is printed as JSON, with exit code 2.
-pub(super) fn run(command: Profile) -> anyhow::Result<ExitCode> {
+pub(super) fn run(command: ProfileCommand) -> anyhow::Result<ExitCode> {
     // The standard output of these commands is usually redirected to a file, where an error would go unnoticed.
-    let prints_profile = matches!(command, Profile::Propose(_) | Profile::Import(_) | Profile::Export(_));
-    let done = match command {
-        Profile::Propose(propose) => sources::propose(propose),
-        Profile::Import(import) => sources::import(import),
-        Profile::Export(export) => sources::export(&export),
-        Profile::Diff { file, from, json } => diff(&file, from.as_deref(), json),
-        Profile::Approve(approve) => release::approve(&approve),
-        Profile::Sign(sign) => release::sign(&sign),
-        Profile::Verify { file, keys } => release::verify(&file, &keys),
-        Profile::Schema => {
+    let prints_profile = matches!(command, ProfileCommand::Propose(_) | ProfileCommand::Import(_) | ProfileCommand::Export(_));
+    let result = match command {
+        ProfileCommand::Propose(propose) => sources::propose(propose),
+        ProfileCommand::Import(import) => sources::import(import),
+        ProfileCommand::Export(export) => sources::export(&export),
+        ProfileCommand::Diff { file, from, json } => diff(&file, from.as_deref(), json),
+        ProfileCommand::Approve(approve) => release::approve(&approve),
+        ProfileCommand::Sign(sign) => release::sign(&sign),
+        ProfileCommand::Verify { file, keys } => release::verify(&file, &keys),
+        ProfileCommand::Schema => {
             println!("{:#}", nova_profile::schema()?);
             Ok(ExitCode::SUCCESS)
         }
     };
-    done.or_else(|error| match error.downcast::<ProfileError>() {
-        Ok(refused) => {
-            let (reason, message) = (refused.reason(), refused.to_string());
+    result.or_else(|error| match error.downcast::<ProfileError>() {
+        Ok(rejection) => {
+            let (reason, message) = (rejection.reason(), rejection.to_string());
             if prints_profile {
                 eprintln!("nova-policy: {message}");
             }
             println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": message }));
-            Ok(ExitCode::from(REFUSED))
+            Ok(ExitCode::from(EXIT_REJECTED))
         }
         Err(error) => Err(error),
     })
 }
 
 fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode> {
-    let next = read(file)?;
-    let live = from.map(read).transpose()?;
+    let next = read_profile(file)?;
+    let live = from.map(read_profile).transpose()?;
     let changes = nova_profile::compare(live.as_ref(), &next);
     let held = changes.iter().any(|change| change.role().is_some());
     if json {
@@ -92,28 +92,28 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
         let report = serde_json::json!({ "verdict": verdict, "sha256": next.sha256(), "changes": rows });
         println!("{report:#}");
     } else {
-        print(&next, &changes);
+        print_changes(&next, &changes);
     }
-    Ok(if held { ExitCode::from(HELD) } else { ExitCode::SUCCESS })
+    Ok(if held { ExitCode::from(EXIT_HELD) } else { ExitCode::SUCCESS })
 }
 
 /// For people: the risks first, each with its reason; then the rest of what is new, and what is gone.
-fn print(next: &nova_profile::Profile, changes: &[Change]) {
-    let of = |role| changes.iter().filter(move |change| change.role() == role);
-    let (risks, plain, gone) = (Some(Role::Security), Some(Role::Owner), None);
+fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
+    let with_role = |role| changes.iter().filter(move |change| change.role() == role);
+    let (risks, plain, removed) = (Some(Role::Security), Some(Role::Owner), None);
     println!("{} of tenant {}, {}, serial {}", next.workload, next.tenant, next.image, next.serial);
     for (role, title) in [
         (risks, "new, and a risk: security must approve"),
         (plain, "new: the app's owner must approve"),
-        (gone, "no longer allowed"),
+        (removed, "no longer allowed"),
     ] {
-        if of(role).next().is_some() {
+        if with_role(role).next().is_some() {
             println!("\n{title}");
         }
         let calls: Vec<&str> =
-            of(role).filter(|change| is_plain_call(change)).map(|change| change.what.as_str()).collect();
-        wrapped(&calls);
-        for change in of(role).filter(|change| !is_plain_call(change)) {
+            with_role(role).filter(|change| is_plain_call(change)).map(|change| change.what.as_str()).collect();
+        print_wrapped(&calls);
+        for change in with_role(role).filter(|change| !is_plain_call(change)) {
             println!("  {:<8} {}", change.kind.as_str(), change.what);
             if change.added && !change.risk.is_empty() {
                 println!("           {}", change.risk);
@@ -127,10 +127,10 @@ fn print(next: &nova_profile::Profile, changes: &[Change]) {
 
 /// Names of calls without a risk need no line each.
 fn is_plain_call(change: &Change) -> bool {
-    change.kind == nova_profile::Kind::Call && (change.risk.is_empty() || !change.added)
+    change.kind == nova_profile::ChangeKind::Call && (change.risk.is_empty() || !change.added)
 }
 
-fn wrapped(names: &[&str]) {
+fn print_wrapped(names: &[&str]) {
     let mut line = String::from("  calls   ");
     for name in names {
         if line.len() + name.len() > 110 {
@@ -146,7 +146,7 @@ fn wrapped(names: &[&str]) {
 }
 
 /// Reads a profile, also out of a signed file: what it says is looked at, not trusted.
-fn read(path: &Path) -> anyhow::Result<nova_profile::Profile> {
+fn read_profile(path: &Path) -> anyhow::Result<nova_profile::Profile> {
     let text = files::read(path)?;
     let inner = serde_json::from_slice::<serde_json::Value>(&text).ok();
     let inner = inner.and_then(|file| file.get("jws").and(file.get("profile")).map(ToString::to_string));

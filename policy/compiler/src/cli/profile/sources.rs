@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use nova_profile::{Extension, Imported, Proposal, Subject, VERSION};
+use nova_profile::{NovaExtension, ImportedSeccomp, Proposal, ProposalOptions, VERSION};
 use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
 
-use super::read;
+use super::read_profile;
 use crate::cli::files;
 
 #[derive(Args)]
-pub(in crate::cli) struct Propose {
+pub(in crate::cli) struct ProposeArgs {
     /// Audit log of the syscall supervisor, or a piece of it
     #[arg(long)]
     log: PathBuf,
@@ -37,7 +37,7 @@ pub(in crate::cli) struct Propose {
 }
 
 #[derive(Args)]
-pub(in crate::cli) struct Import {
+pub(in crate::cli) struct ImportArgs {
     /// JSON or YAML
     file: PathBuf,
     /// Name of the profile to import from a YAML file with several
@@ -58,19 +58,19 @@ pub(in crate::cli) struct Import {
 }
 
 #[derive(Args)]
-pub(in crate::cli) struct Export {
+pub(in crate::cli) struct ExportArgs {
     /// The profile, signed or not
     file: PathBuf,
     /// For whom
     #[arg(long, value_enum, default_value = "oci")]
-    format: Format,
+    format: ExportFormat,
     /// Where to write it; standard output when absent
     #[arg(short, long, default_value = "-")]
     output: PathBuf,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Format {
+enum ExportFormat {
     /// `linux.seccomp` of a container
     Oci,
     /// `docker run --security-opt seccomp=FILE`
@@ -79,36 +79,36 @@ enum Format {
     Spo,
 }
 
-pub(super) fn propose(propose: Propose) -> anyhow::Result<ExitCode> {
-    let from = propose.from.as_deref().map(read).transpose()?;
-    let subject = Subject { tenant: propose.tenant, workload: propose.workload, image: propose.image, from };
-    let Proposal { mut profile, left_out, warnings } =
-        nova_profile::propose(&files::read_text(&propose.log)?, subject)?;
+pub(super) fn propose(propose: ProposeArgs) -> anyhow::Result<ExitCode> {
+    let from = propose.from.as_deref().map(read_profile).transpose()?;
+    let options = ProposalOptions { tenant: propose.tenant, workload: propose.workload, image: propose.image, from };
+    let Proposal { mut profile, skipped, warnings } =
+        nova_profile::propose(&files::read_text(&propose.log)?, options)?;
     profile.serial = propose.serial.unwrap_or(profile.serial);
     for warning in warnings {
         eprintln!("nova-policy: warning: {}", warning.replace('\n', "\n  "));
     }
-    write(&propose.output, &profile, &left_out)
+    write_profile(&propose.output, &profile, &skipped)
 }
 
-pub(super) fn import(import: Import) -> anyhow::Result<ExitCode> {
+pub(super) fn import(import: ImportArgs) -> anyhow::Result<ExitCode> {
     let name = import.file.display().to_string();
-    let Imported { seccomp, left_out } =
+    let ImportedSeccomp { seccomp, skipped } =
         nova_profile::import(&name, &files::read_text(&import.file)?, import.name.as_deref())?;
-    let Import { tenant, workload, image, .. } = import;
-    let nova = Extension::default();
+    let ImportArgs { tenant, workload, image, .. } = import;
+    let nova = NovaExtension::default();
     let profile = nova_profile::Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
     eprintln!(
         "nova-policy: no program can start yet: record the app, and add what it starts with `profile propose --from`"
     );
-    write(&import.output, &profile, &left_out)
+    write_profile(&import.output, &profile, &skipped)
 }
 
-pub(super) fn export(export: &Export) -> anyhow::Result<ExitCode> {
-    let profile = read(&export.file)?;
+pub(super) fn export(export: &ExportArgs) -> anyhow::Result<ExitCode> {
+    let profile = read_profile(&export.file)?;
     let text = match export.format {
-        Format::Oci | Format::Docker => nova_profile::export_oci(&profile)?,
-        Format::Spo => nova_profile::export_spo(&profile)?,
+        ExportFormat::Oci | ExportFormat::Docker => nova_profile::export_oci(&profile)?,
+        ExportFormat::Spo => nova_profile::export_spo(&profile)?,
     };
     // Without it runtimes load the filter first, and then make calls that the app does not need.
     eprintln!("nova-policy: start the container with no-new-privileges, or it does not start under this profile");
@@ -117,10 +117,10 @@ pub(super) fn export(export: &Export) -> anyhow::Result<ExitCode> {
 }
 
 /// What has no place in the profile is said beside it, so that nobody misses it. Names in it may be anybody's.
-fn write(output: &Path, profile: &nova_profile::Profile, left_out: &BTreeSet<String>) -> anyhow::Result<ExitCode> {
-    for what in left_out {
-        let shown = what.replace(|letter: char| !nova_profile::is_plain(letter), "?");
-        eprintln!("nova-policy: left out: {shown}");
+fn write_profile(output: &Path, profile: &nova_profile::Profile, skipped: &BTreeSet<String>) -> anyhow::Result<ExitCode> {
+    for entry in skipped {
+        let sanitized = entry.replace(|c: char| !nova_profile::is_printable_char(c), "?");
+        eprintln!("nova-policy: left out: {sanitized}");
     }
     files::write(output, profile.to_json().as_bytes())?;
     Ok(ExitCode::SUCCESS)

@@ -2,18 +2,18 @@
 
 use super::*;
 
-struct Held {
+struct RiskyChange {
     live: Vec<u8>,
     next: Vec<u8>,
     author: Signer,
 }
 
-impl Held {
+impl RiskyChange {
     fn new() -> Self {
         let author = signer("author");
-        let mut next = base();
+        let mut next = base_data();
         next["egress"]["x"]["exact"]["api.example.com:443"][0]["credential"] = json!("stripe-live");
-        Self { live: packed(&base(), REGO, 5, &author), next: packed(&next, REGO, 6, &author), author }
+        Self { live: pack_bundle(&base_data(), REGO, 5, &author), next: pack_bundle(&next, REGO, 6, &author), author }
     }
 
     fn comparison(&self) -> Comparison {
@@ -23,57 +23,57 @@ impl Held {
 }
 
 #[test]
-fn the_author_cannot_approve_under_any_name() {
-    let held = Held::new();
-    let comparison = held.comparison();
-    assert!(comparison.is_held());
+fn rejects_self_approval() {
+    let change = RiskyChange::new();
+    let comparison = change.comparison();
+    assert!(comparison.needs_approval());
     for id in ["author", "somebody-else"] {
-        let refused = approve(&comparison, &held.next, &held.author.key, id);
-        assert!(matches!(refused, Err(ApprovalError::Author(_))), "{id}: {refused:?}");
+        let result = approve(&comparison, &change.next, &change.author.key, id);
+        assert!(matches!(result, Err(ApprovalError::SelfApproval(_))), "{id}: {result:?}");
     }
     // With another key, but under the author's id; and with the author's key in the approvers file under another id.
     let other = signer("other");
-    assert!(matches!(approve(&comparison, &held.next, &other.key, "author"), Err(ApprovalError::Author(_))));
-    let good = approve(&comparison, &held.next, &other.key, "other").expect("approved");
-    let public: BTreeMap<String, Value> = serde_json::from_str(&held.author.keys.to_json()).expect("keys");
-    let disguised = VerifyKeys::from_json(&json!({"other": public["author"]}).to_string()).expect("keys");
-    assert!(matches!(check(&good, &comparison, &held.next, &disguised), Err(ApprovalError::Author(_))));
-    assert!(!held.author.pem.is_empty());
+    assert!(matches!(approve(&comparison, &change.next, &other.key, "author"), Err(ApprovalError::SelfApproval(_))));
+    let approval = approve(&comparison, &change.next, &other.key, "other").expect("approved");
+    let public: BTreeMap<String, Value> = serde_json::from_str(&change.author.keys.to_json()).expect("keys");
+    let relabeled = VerifyKeys::from_json(&json!({"other": public["author"]}).to_string()).expect("keys");
+    assert!(matches!(check(&approval, &comparison, &change.next, &relabeled), Err(ApprovalError::SelfApproval(_))));
+    assert!(!change.author.pem.is_empty());
 }
 
 #[test]
-fn an_approval_counts_for_one_change_and_is_stale_when_live_has_moved() {
-    let held = Held::new();
-    let (comparison, other) = (held.comparison(), signer("other"));
-    let good = approve(&comparison, &held.next, &other.key, "other").expect("approved");
-    let approved = check(&good, &comparison, &held.next, &other.keys).expect("it counts");
+fn binds_approval_to_one_change() {
+    let change = RiskyChange::new();
+    let (comparison, other) = (change.comparison(), signer("other"));
+    let approval = approve(&comparison, &change.next, &other.key, "other").expect("approved");
+    let approved = check(&approval, &comparison, &change.next, &other.keys).expect("it counts");
     assert_eq!(approved.by, "other");
 
     let reason = |approval: &Approval, comparison: &Comparison, keys: &VerifyKeys| {
-        check(approval, comparison, &held.next, keys).map(|by| by.by).map_err(|error| error.reason())
+        check(approval, comparison, &change.next, keys).map(|approved| approved.by).map_err(|error| error.reason())
     };
     let mut moved = comparison.clone();
     moved.live.serial = 7;
-    assert_eq!(reason(&good, &moved, &other.keys), Err("stale"));
+    assert_eq!(reason(&approval, &moved, &other.keys), Err("stale"));
     let mut replaced = comparison.clone();
     replaced.next.sha256 = "00".to_owned();
-    assert_eq!(reason(&good, &replaced, &other.keys), Err("other_bundle"));
+    assert_eq!(reason(&approval, &replaced, &other.keys), Err("other_bundle"));
     let mut riskier = comparison.clone();
     riskier.risks[0].after.push('!');
-    assert_eq!(reason(&good, &riskier, &other.keys), Err("other_risks"));
-    assert_eq!(reason(&good, &comparison, &signer("nobody").keys), Err("unknown_approver"));
-    assert_eq!(reason(&good, &comparison, &signer("other").keys), Err("bad_signature"));
+    assert_eq!(reason(&approval, &riskier, &other.keys), Err("other_risks"));
+    assert_eq!(reason(&approval, &comparison, &signer("nobody").keys), Err("unknown_approver"));
+    assert_eq!(reason(&approval, &comparison, &signer("other").keys), Err("bad_signature"));
     // Saying in the file what would fit does not help.
-    let edited = Approval { live_serial: 7, ..good.clone() };
+    let edited = Approval { live_serial: 7, ..approval.clone() };
     assert_eq!(reason(&edited, &moved, &other.keys), Err("bad_signature"));
     for jws in ["", "..", "e30..AAAA", "a.b.c"] {
         assert_eq!(
-            reason(&Approval { jws: jws.to_owned(), ..good.clone() }, &comparison, &other.keys),
+            reason(&Approval { jws: jws.to_owned(), ..approval.clone() }, &comparison, &other.keys),
             Err("bad_form"),
             "{jws}"
         );
     }
-    let mut calm = comparison.clone();
-    calm.risks.clear();
-    assert!(matches!(approve(&calm, &held.next, &other.key, "other"), Err(ApprovalError::NothingHeld)));
+    let mut risk_free = comparison.clone();
+    risk_free.risks.clear();
+    assert!(matches!(approve(&risk_free, &change.next, &other.key, "other"), Err(ApprovalError::NotNeeded)));
 }

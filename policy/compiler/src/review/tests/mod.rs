@@ -56,56 +56,56 @@ rules:
 
 /// A bundle to be made: the base, and what differs.
 #[derive(Clone)]
-struct Doc {
+struct BundleSpec {
     rules: String,
     workloads: String,
     change: fn(&mut Value),
     rego: String,
 }
 
-fn same() -> Doc {
-    Doc { rules: BASE.to_owned(), workloads: WORKLOADS.to_owned(), change: |_| {}, rego: REGO.to_owned() }
+fn unchanged() -> BundleSpec {
+    BundleSpec { rules: BASE.to_owned(), workloads: WORKLOADS.to_owned(), change: |_| {}, rego: REGO.to_owned() }
 }
 
 /// The base with one text of the rules replaced.
-fn edit(from: &str, to: &str) -> Doc {
-    same().edit(from, to)
+fn edit(from: &str, to: &str) -> BundleSpec {
+    unchanged().edit(from, to)
 }
 
 /// The base with one more rule.
-fn more(rule: &str) -> Doc {
-    same().more(rule)
+fn with_rule(rule: &str) -> BundleSpec {
+    unchanged().with_rule(rule)
 }
 
 /// The base with one text of the workloads replaced.
-fn place(from: &str, to: &str) -> Doc {
+fn edit_workloads(from: &str, to: &str) -> BundleSpec {
     assert!(WORKLOADS.contains(from), "{from:?} is not in the workloads");
-    Doc { workloads: WORKLOADS.replacen(from, to, 1), ..same() }
+    BundleSpec { workloads: WORKLOADS.replacen(from, to, 1), ..unchanged() }
 }
 
 /// The base with its compiled data changed, as no compiler would.
-fn raw(change: fn(&mut Value)) -> Doc {
-    Doc { change, ..same() }
+fn edit_data(change: fn(&mut Value)) -> BundleSpec {
+    BundleSpec { change, ..unchanged() }
 }
 
-impl Doc {
+impl BundleSpec {
     fn edit(mut self, from: &str, to: &str) -> Self {
         assert!(self.rules.contains(from), "{from:?} is not in the rules");
         self.rules = self.rules.replacen(from, to, 1);
         self
     }
 
-    fn more(mut self, rule: &str) -> Self {
+    fn with_rule(mut self, rule: &str) -> Self {
         self.rules = format!("{}  - {rule}\n", self.rules);
         self
     }
 
     /// One more rule in front of all others.
-    fn first(self, rule: &str) -> Self {
+    fn with_first_rule(self, rule: &str) -> Self {
         self.edit("\nrules:\n", &format!("\nrules:\n  - {rule}\n"))
     }
 
-    fn without(mut self, rule: &str) -> Self {
+    fn without_rule(mut self, rule: &str) -> Self {
         let (id, before) = (format!("{{id: {rule},"), self.rules.lines().count());
         self.rules = self.rules.lines().filter(|line| !line.contains(&id)).collect::<Vec<_>>().join("\n") + "\n";
         assert_eq!(self.rules.lines().count() + 1, before, "{rule}");
@@ -122,8 +122,8 @@ impl Doc {
     }
 }
 
-fn base() -> Value {
-    same().data()
+fn base_data() -> Value {
+    unchanged().data()
 }
 
 struct Signer {
@@ -140,7 +140,7 @@ fn signer(id: &'static str) -> Signer {
     Signer { key: SigningKey::from_pem(pair.private_pem.as_bytes()).expect("a key"), keys, pem: pair.private_pem, id }
 }
 
-fn packed(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {
+fn pack_bundle(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {
     let manifest = json!({"revision": format!("node-1@{serial}"), "roots": ["nova"], "rego_version": 1,
         "metadata": {"serial": serial, "expires": 4_000_000_000_u64, "node": "node-1"}});
     let files = BTreeMap::from([
@@ -152,22 +152,22 @@ fn packed(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {
     build(&files, &signer.key, &claims).expect("a bundle")
 }
 
-fn opened(data: &Value, rego: &str, serial: u64) -> VerifiedBundle {
-    dangerous_unverified(&packed(data, rego, serial, &signer("author"))).expect("a bundle")
+fn load_bundle(data: &Value, rego: &str, serial: u64) -> VerifiedBundle {
+    dangerous_unverified(&pack_bundle(data, rego, serial, &signer("author"))).expect("a bundle")
 }
 
 /// What the review says about the step from `live` to `next`.
-fn risks(live: &Doc, next: &Doc, in_use: Option<&str>) -> Vec<Risk> {
+fn risks(live: &BundleSpec, next: &BundleSpec, in_use: Option<&str>) -> Vec<Risk> {
     let in_use = in_use.map(|text| InUse::parse(text).expect("in use"));
-    let (live, next) = (opened(&live.data(), &live.rego, 5), opened(&next.data(), &next.rego, 6));
+    let (live, next) = (load_bundle(&live.data(), &live.rego, 5), load_bundle(&next.data(), &next.rego, 6));
     compare(&live, &next, in_use.as_ref()).expect("comparable").risks
 }
 
-fn kinds(live: &Doc, next: &Doc) -> Vec<&'static str> {
-    named(&risks(live, next, None))
+fn kinds(live: &BundleSpec, next: &BundleSpec) -> Vec<&'static str> {
+    kind_names(&risks(live, next, None))
 }
 
-fn named(risks: &[Risk]) -> Vec<&'static str> {
+fn kind_names(risks: &[Risk]) -> Vec<&'static str> {
     let mut kinds: Vec<_> = risks.iter().map(|risk| risk.kind.as_str()).collect();
     kinds.dedup();
     kinds

@@ -3,31 +3,31 @@
 
 use super::*;
 
-struct Row {
+struct Case {
     kind: Kind,
-    what: &'static str,
-    live: Doc,
-    held: Doc,
+    description: &'static str,
+    live: BundleSpec,
+    risky: BundleSpec,
     /// What is live before the near miss.
-    before: Doc,
-    miss: Doc,
+    near_miss_live: BundleSpec,
+    near_miss: BundleSpec,
     /// What is in use; everything when absent.
     in_use: Option<&'static str>,
 }
 
-fn row(kind: Kind, what: &'static str, held: Doc, miss: Doc) -> Row {
-    Row { kind, what, live: same(), held, before: same(), miss, in_use: None }
+fn case(kind: Kind, description: &'static str, risky: BundleSpec, near_miss: BundleSpec) -> Case {
+    Case { kind, description, live: unchanged(), risky, near_miss_live: unchanged(), near_miss, in_use: None }
 }
 
-impl Row {
+impl Case {
     /// Another live bundle than the base.
-    fn over(self, live: Doc) -> Self {
-        Self { live: live.clone(), before: live, ..self }
+    fn with_live(self, live: BundleSpec) -> Self {
+        Self { live: live.clone(), near_miss_live: live, ..self }
     }
 
     /// Another live bundle for the near miss alone.
-    fn missing(self, before: Doc) -> Self {
-        Self { before, ..self }
+    fn with_near_miss_live(self, near_miss_live: BundleSpec) -> Self {
+        Self { near_miss_live, ..self }
     }
 
     fn in_use(self, in_use: &'static str) -> Self {
@@ -36,45 +36,45 @@ impl Row {
 }
 
 /// A rule from `y` to a port of service-a.
-fn y_to(port: &str, more: &str) -> String {
-    format!("{{id: new, tenant: t, from: {{workload: y}}, to: {{workload: service-a, port: {port}}}{more}}}")
+fn y_to(port: &str, extra: &str) -> String {
+    format!("{{id: new, tenant: t, from: {{workload: y}}, to: {{workload: service-a, port: {port}}}{extra}}}")
 }
 
 /// A rule from `x` to a host outside.
-fn x_to(host: &str, more: &str) -> String {
-    format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}{more}}}")
+fn x_to(host: &str, extra: &str) -> String {
+    format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}{extra}}}")
 }
 
 /// The base with something behind `http` of the rule to a host outside.
-fn out(more: &str) -> Doc {
-    edit("paths: [/status]}", &format!("paths: [/status]}}{more}"))
+fn with_rule_options(extra: &str) -> BundleSpec {
+    edit("paths: [/status]}", &format!("paths: [/status]}}{extra}"))
 }
 
 /// The base with something more about that host.
-fn host(more: &str) -> Doc {
-    edit("external: api.example.com, port: 443", &format!("external: api.example.com, port: 443{more}"))
+fn with_host_options(extra: &str) -> BundleSpec {
+    edit("external: api.example.com, port: 443", &format!("external: api.example.com, port: 443{extra}"))
 }
 
 /// The base with a condition on where the caller of service-a comes from.
-fn narrowed(cidr: &str) -> Doc {
-    let rule = |more: &str| format!("from: {{workload: x{more}}}, to: {{workload: service-a, port: https}}");
+fn with_source_cidr(cidr: &str) -> BundleSpec {
+    let rule = |extra: &str| format!("from: {{workload: x{extra}}}, to: {{workload: service-a, port: https}}");
     edit(&rule(""), &rule(&format!(", cidr: {cidr}")))
 }
 
 const STATUS: &str = ", http: {methods: [GET], paths: [/status]}";
-const SLASHED: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_slash: true}";
+const ENCODED_SLASH: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_slash: true}";
 const CHARGES: &str = ", http: {methods: [POST], paths: [/v1/charges]}";
 const WEBSOCKET: &str = ", upgrade: [websocket]";
 const ORDERS: &str = "paths: [/v1/orders]}}";
 /// The options that `literal_paths` implies.
-fn ambiguous_paths() -> Doc {
+fn ambiguous_paths() -> BundleSpec {
     edit("paths: [/status]", "paths: [/status], encoded_slash: true, encoded_percent: true, empty_segments: true")
 }
 
-const OTHER: &str = "{id: new, tenant: t, from: {workload: x}, to: {external: www.example.org, port: 443";
-const TOKEN: &str = "{id: token, tenant: t, from: {jwt: {issuer: i, subject: s}}, to: {workload: service-a, port: health}, http: {methods: [GET], paths: [/t]}}";
+const OTHER_HOST_RULE: &str = "{id: new, tenant: t, from: {workload: x}, to: {external: www.example.org, port: 443";
+const TOKEN_RULE: &str = "{id: token, tenant: t, from: {jwt: {issuer: i, subject: s}}, to: {workload: service-a, port: health}, http: {methods: [GET], paths: [/t]}}";
 
-fn rows() -> Vec<Row> {
+fn cases() -> Vec<Case> {
     let mut all = requests();
     all.extend(audit_and_credentials());
     all.extend(destinations());
@@ -82,8 +82,8 @@ fn rows() -> Vec<Row> {
     all
 }
 
-fn requests() -> Vec<Row> {
-    let wild = "'*.example.org'";
+fn requests() -> Vec<Case> {
+    let wildcard = "'*.example.org'";
     let x_to_a = |http: &str| {
         format!(
             "{{id: new, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, http: {{{http}}}}}"
@@ -91,282 +91,282 @@ fn requests() -> Vec<Row> {
     };
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
-        row(Kind::WildcardHost, "a host under it", more(&x_to(wild, STATUS)), more(&x_to("www.example.org", STATUS))),
-        row(
+        case(Kind::WildcardHost, "a host under it", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
+        case(
             Kind::WildcardPath,
             "one more path",
             edit(ORDERS, "paths: [/v1/orders, '/v1/orders/**']}}"),
             edit(ORDERS, "paths: [/v1/orders, /v1/items]}}"),
         ),
-        row(
+        case(
             Kind::WildcardPath,
             "a wildcard within one that is there",
             edit(ORDERS, "paths: ['/v1/*/detail', '/v2/**']}}"),
             edit(ORDERS, "paths: ['/v1/*/detail', '/v1/**']}}"),
         )
-        .over(edit(ORDERS, "paths: ['/v1/**']}}")),
-        row(
+        .with_live(edit(ORDERS, "paths: ['/v1/**']}}")),
+        case(
             Kind::WildcardPath,
             "a wildcard that is there for a method that writes, for one that reads",
-            edit(ORDERS, "paths: ['/v1/**']}}").more(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
-            edit(ORDERS, "paths: ['/v1/**']}}").more(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
+            edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
+            edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
         )
-        .over(edit(ORDERS, "paths: ['/v1/**']}}").more(&x_to_a("methods: [POST], paths: [/v1/a]"))),
-        row(
+        .with_live(edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
+        case(
             Kind::NewWriteMethod,
             "one more method that reads",
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, DELETE], paths: [/v1/orders]"),
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, HEAD], paths: [/v1/orders]"),
         ),
-        row(Kind::NewTcpPeer, "a peer of an http port", more(&y_to("raw", "")), more(&y_to("https", STATUS))),
-        row(
+        case(Kind::NewTcpPeer, "a peer of an http port", with_rule(&y_to("raw", "")), with_rule(&y_to("https", STATUS))),
+        case(
             Kind::UpgradeAdded,
             "another path instead",
-            out(WEBSOCKET),
+            with_rule_options(WEBSOCKET),
             edit("paths: [/status]", "paths: [/status, /other]"),
         ),
-        row(
+        case(
             Kind::UpgradeAdded,
             "an upgrade that goes",
-            out(WEBSOCKET).more(&x_to("www.example.org", &format!("{STATUS}{WEBSOCKET}"))),
-            same(),
+            with_rule_options(WEBSOCKET).with_rule(&x_to("www.example.org", &format!("{STATUS}{WEBSOCKET}"))),
+            unchanged(),
         )
-        .over(out(WEBSOCKET)),
-        row(
+        .with_live(with_rule_options(WEBSOCKET)),
+        case(
             Kind::EncodedSlashAdded,
             "another path instead",
             edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}"),
             edit(ORDERS, "paths: [/v1/orders, /v1/items], encoded_slash: false}}"),
         ),
-        row(
+        case(
             Kind::EncodedSlashAdded,
             "one that goes",
-            more(&y_to("https", SLASHED)),
-            same(),
+            with_rule(&y_to("https", ENCODED_SLASH)),
+            unchanged(),
         )
-        .missing(edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}")),
-        row(
+        .with_near_miss_live(edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}")),
+        case(
             Kind::EncodedPercentAdded,
             "a rule that takes them",
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: true}}"),
             edit(ORDERS, "paths: [/v1/orders], encoded_percent: false}}"),
         ),
-        row(
+        case(
             Kind::EmptySegmentsAdded,
             "a rule that takes them",
             edit(ORDERS, "paths: [/v1/orders], empty_segments: true}}"),
             edit(ORDERS, "paths: [/v1/orders], empty_segments: false}}"),
         ),
-        row(
+        case(
             Kind::LiteralPathsAdded,
             "a rule that takes them",
             edit("paths: [/status]", "paths: [/status], literal_paths: true"),
             ambiguous_paths(),
         )
-        .over(ambiguous_paths()),
-        row(
+        .with_live(ambiguous_paths()),
+        case(
             Kind::HttpBlockDropped,
             "a block on a pair that is open",
             open(),
-            open().more(&x_to_a("methods: [POST], paths: ['/**']")),
+            open().with_rule(&x_to_a("methods: [POST], paths: ['/**']")),
         )
-        .missing(open()),
-        row(Kind::RuleRemoved, "a rule of another pair", same().without("x-to-raw"), same().without("by-label"))
+        .with_near_miss_live(open()),
+        case(Kind::RuleRemoved, "a rule of another pair", unchanged().without_rule("x-to-raw"), unchanged().without_rule("by-label"))
             .in_use("x -> service-a:raw"),
-        row(
+        case(
             Kind::RuleRemoved,
             "a rule that no call was seen of",
-            same().without("x-to-raw"),
-            same().without("lb"),
+            unchanged().without_rule("x-to-raw"),
+            unchanged().without_rule("lb"),
         )
         .in_use(r#"{"verdict":"allow","rule":"x-to-raw","input":{"direction":"egress","phase":"opaque","source":"x","dest_host":"service-a.t.nova","dest_port":5432}}"#),
     ]
 }
 
-fn audit_and_credentials() -> Vec<Row> {
+fn audit_and_credentials() -> Vec<Case> {
     let audit = || edit(ORDERS, "paths: [/v1/orders]}, audit: true}");
-    let with = |name: &str| out(&format!(", credential: {name}"));
+    let with_credential = |name: &str| with_rule_options(&format!(", credential: {name}"));
     // Two rules that both grant /status; only one of them brings the credential along.
-    let plain = || more(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
-    let swapped = || same().first(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
+    let plain = || with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
+    let swapped = || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
     vec![
-        row(
+        case(
             Kind::NewExternalCredential,
             "the same without the credential",
-            more(&x_to("api.stripe.com", &format!("{CHARGES}, credential: stripe-live"))),
-            more(&x_to("api.stripe.com", CHARGES)),
+            with_rule(&x_to("api.stripe.com", &format!("{CHARGES}, credential: stripe-live"))),
+            with_rule(&x_to("api.stripe.com", CHARGES)),
         ),
-        row(Kind::AuditOn, "one more rule, enforced", audit(), edit(ORDERS, "paths: [/v1/orders, /a]}}")),
-        row(Kind::AuditOff, "still audit", same(), audit().edit("/v1/orders]", "/v1/orders, /a]")).over(audit()),
-        row(
+        case(Kind::AuditOn, "one more rule, enforced", audit(), edit(ORDERS, "paths: [/v1/orders, /a]}}")),
+        case(Kind::AuditOff, "still audit", unchanged(), audit().edit("/v1/orders]", "/v1/orders, /a]")).with_live(audit()),
+        case(
             Kind::NewAuditPair,
             "a new pair that is enforced",
-            more(&y_to("https", &format!("{STATUS}, audit: true"))),
-            more(&y_to("https", STATUS)),
+            with_rule(&y_to("https", &format!("{STATUS}, audit: true"))),
+            with_rule(&y_to("https", STATUS)),
         ),
-        row(Kind::CredentialChanged, "one more path with the same", with("stripe-test"), with("stripe-live").edit("[/status]", "[/status, /b]"))
-            .over(with("stripe-live")),
-        row(
+        case(Kind::CredentialChanged, "one more path with the same", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
+            .with_live(with_credential("stripe-live")),
+        case(
             Kind::CredentialDefinition,
             "one that nothing names",
-            with("stripe-live").edit("owner: security", "owner: payments"),
-            with("stripe-live").edit("stripe-test, form: bearer", "stripe-test, form: basic"),
+            with_credential("stripe-live").edit("owner: security", "owner: payments"),
+            with_credential("stripe-live").edit("stripe-test, form: bearer", "stripe-test, form: basic"),
         )
-        .over(with("stripe-live")),
-        row(
+        .with_live(with_credential("stripe-live")),
+        case(
             Kind::RuleOrder,
             "rules that carry the same",
             swapped(),
-            plain().without("x-to-far").more("{id: x-to-far, tenant: t, from: {workload: x}, to: {workload: far, port: https}, http: {methods: [GET], paths: [/f]}}"),
+            plain().without_rule("x-to-far").with_rule("{id: x-to-far, tenant: t, from: {workload: x}, to: {workload: far, port: https}, http: {methods: [GET], paths: [/f]}}"),
         )
-        .over(plain()),
+        .with_live(plain()),
     ]
 }
 
-fn destinations() -> Vec<Row> {
+fn destinations() -> Vec<Case> {
     vec![
-        row(
+        case(
             Kind::TlsChanged,
             "a new host without TLS",
-            out(", tls: none"),
-            more(&x_to("www.example.org", &format!("{STATUS}, tls: none"))),
+            with_rule_options(", tls: none"),
+            with_rule(&x_to("www.example.org", &format!("{STATUS}, tls: none"))),
         ),
-        row(Kind::TlsChanged, "another path", out(", tls: intercept"), edit("[/status]", "[/status, /b]")),
-        row(
+        case(Kind::TlsChanged, "another path", with_rule_options(", tls: intercept"), edit("[/status]", "[/status, /b]")),
+        case(
             Kind::CaChanged,
             "a new host with that CA",
-            host(", ca: partner-ca"),
-            more(&format!("{OTHER}, ca: partner-ca}}{STATUS}}}")),
+            with_host_options(", ca: partner-ca"),
+            with_rule(&format!("{OTHER_HOST_RULE}, ca: partner-ca}}{STATUS}}}")),
         ),
-        row(
+        case(
             Kind::CaChanged,
             "one certificate less",
-            raw(|nova| nova["external_cas"]["partner-ca"][0] = json!("AAAA")),
-            same(),
+            edit_data(|nova| nova["external_cas"]["partner-ca"][0] = json!("AAAA")),
+            unchanged(),
         )
-        .over(raw(|nova| nova["external_cas"]["partner-ca"].as_array_mut().expect("a list").push(json!("QUJD")))),
-        row(
+        .with_live(edit_data(|nova| nova["external_cas"]["partner-ca"].as_array_mut().expect("a list").push(json!("QUJD")))),
+        case(
             Kind::RouteChanged,
             "a new host through that proxy",
-            host(", via: other"),
-            host(", via: corp").more(&format!("{OTHER}, via: other}}{STATUS}}}")),
+            with_host_options(", via: other"),
+            with_host_options(", via: corp").with_rule(&format!("{OTHER_HOST_RULE}, via: other}}{STATUS}}}")),
         )
-        .over(host(", via: corp")),
-        row(
+        .with_live(with_host_options(", via: corp")),
+        case(
             Kind::RouteChanged,
             "one more path through the same proxy",
-            same(),
-            host(", via: corp").edit("[/status]", "[/status, /b]"),
+            unchanged(),
+            with_host_options(", via: corp").edit("[/status]", "[/status, /b]"),
         )
-        .over(host(", via: corp")),
-        row(
+        .with_live(with_host_options(", via: corp")),
+        case(
             Kind::WiderRange,
             "a range within one that is there",
-            host(", addresses: [10.0.0.0/8]"),
-            host(", addresses: [10.1.2.0/24]"),
+            with_host_options(", addresses: [10.0.0.0/8]"),
+            with_host_options(", addresses: [10.1.2.0/24]"),
         )
-        .over(host(", addresses: [10.1.0.0/16]")),
-        row(
+        .with_live(with_host_options(", addresses: [10.1.0.0/16]")),
+        case(
             Kind::PortChanged,
             "another target port",
-            place("name: spare, port: 9000, mode: mtls", "name: spare, port: 9000, mode: tcp"),
-            place("target_port: 8080", "target_port: 8090"),
+            edit_workloads("name: spare, port: 9000, mode: mtls", "name: spare, port: 9000, mode: tcp"),
+            edit_workloads("target_port: 8080", "target_port: 8090"),
         ),
-        row(
+        case(
             Kind::PortChanged,
             "a new port",
-            place(
+            edit_workloads(
                 "name: spare, port: 9000, mode: mtls, protocol: tcp",
                 "name: spare, port: 9000, mode: mtls, protocol: http",
             ),
-            place(
+            edit_workloads(
                 "name: spare, port: 9000, mode: mtls, protocol: tcp}",
                 "name: spare, port: 9000, mode: mtls, protocol: tcp}\n      - {name: more, port: 9001, mode: tcp, protocol: tcp}",
             ),
         ),
-        row(
+        case(
             Kind::IdentityChanged,
             "another address of the same callee",
-            raw(|nova| {
+            edit_data(|nova| {
                 let moved = nova.to_string().replace("spiffe://n/t/t/w/far", "spiffe://n/t/t/w/other");
                 *nova = serde_json::from_str(&moved).expect("JSON as before");
             }),
-            place("workload_ip: 10.64.4.21", "workload_ip: 10.64.4.22"),
+            edit_workloads("workload_ip: 10.64.4.21", "workload_ip: 10.64.4.22"),
         ),
     ]
 }
 
-fn workloads_and_callers() -> Vec<Row> {
-    let token = || more(TOKEN);
+fn workloads_and_callers() -> Vec<Case> {
+    let token = || with_rule(TOKEN_RULE);
     vec![
-        row(
+        case(
             Kind::LabelsChanged,
             "a new workload with labels",
-            place("labels: {app: y}", "labels: {app: other}"),
-            place(
+            edit_workloads("labels: {app: y}", "labels: {app: other}"),
+            edit_workloads(
                 "endpoints:\n",
                 "endpoints:\n  - {workload_id: w, tenant: t, labels: {app: w}, pod_uid: pod-w, workload_ip: 10.64.3.14}\n",
             ),
         ),
-        row(
+        case(
             Kind::IdentityChanged,
             "a new workload with its own",
-            raw(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/x"})),
-            raw(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/w"})),
+            edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/x"})),
+            edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/w"})),
         ),
-        row(
+        case(
             Kind::WiderRange,
             "a narrower one that is not in use",
             edit("10.64.0.0/16", "10.0.0.0/8"),
             edit("10.64.0.0/16", "10.64.3.0/24"),
         )
         .in_use(""),
-        row(Kind::WiderRange, "a narrower condition", same(), narrowed("10.64.3.0/24")).over(narrowed("10.64.0.0/16")),
-        row(
+        case(Kind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24")).with_live(with_source_cidr("10.64.0.0/16")),
+        case(
             Kind::WiderPeer,
             "a narrower prefix that is not in use",
             edit("partner/a/*", "partner/*"),
             edit("partner/a/*", "partner/a/b/*"),
         )
         .in_use(""),
-        row(
+        case(
             Kind::WiderPeer,
             "one more path for the same token",
             token().edit("subject: s", "subject: z"),
             token().edit("[/t]", "[/t, /b]"),
         )
-        .over(token()),
-        row(Kind::PolicyCode, "the same code again", Doc { rego: format!("{REGO}\n# other\n"), ..same() }, same()),
-        row(
+        .with_live(token()),
+        case(Kind::PolicyCode, "the same code again", BundleSpec { rego: format!("{REGO}\n# other\n"), ..unchanged() }, unchanged()),
+        case(
             Kind::SchemaChanged,
             "a definition that nothing names, in the same layout",
-            same(),
-            raw(|nova| {
+            unchanged(),
+            edit_data(|nova| {
                 nova["credentials"] = json!({"k": {"form": "bearer", "hosts": ["a.example.com"], "owner": "o"}})
             }),
         )
-        .over(raw(|nova| nova["schema"] = json!(0)))
-        .missing(same()),
-        row(Kind::UnknownDifference, "a member that narrows", same(), narrowed("10.64.0.0/16"))
-            .over(raw(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)))
-            .missing(same()),
+        .with_live(edit_data(|nova| nova["schema"] = json!(0)))
+        .with_near_miss_live(unchanged()),
+        case(Kind::UnknownDifference, "a member that narrows", unchanged(), with_source_cidr("10.64.0.0/16"))
+            .with_live(edit_data(|nova| nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)))
+            .with_near_miss_live(unchanged()),
     ]
 }
 
 #[test]
-fn each_kind_of_risk_is_held_alone_and_its_near_miss_publishes() {
-    for Row { kind, what, live, held, before, miss, in_use } in rows() {
-        let found = risks(&live, &held, in_use);
-        assert_eq!(named(&found), [kind.as_str()], "{found:#?}");
-        let found = risks(&before, &miss, in_use);
-        assert!(found.is_empty(), "{kind}, near miss ({what}): {found:#?}");
+fn flags_each_risk_but_not_its_near_miss() {
+    for Case { kind, description, live, risky, near_miss_live, near_miss, in_use } in cases() {
+        let findings = risks(&live, &risky, in_use);
+        assert_eq!(kind_names(&findings), [kind.as_str()], "{findings:#?}");
+        let findings = risks(&near_miss_live, &near_miss, in_use);
+        assert!(findings.is_empty(), "{kind}, near miss ({description}): {findings:#?}");
     }
 }
 
 #[test]
-fn no_kind_of_risk_is_without_a_row() {
-    let rows = rows();
+fn covers_every_risk_kind() {
+    let cases = cases();
     for kind in Kind::ALL {
-        assert!(rows.iter().any(|row| row.kind == *kind), "{kind} has no fixture");
+        assert!(cases.iter().any(|case| case.kind == *kind), "{kind} has no fixture");
     }
 }

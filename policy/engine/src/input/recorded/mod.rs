@@ -15,24 +15,24 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-use super::{Direction, Input, OWN_CA, Phase, Token};
+use super::{Direction, Input, LOCAL_CA, Phase, Token};
 
 /// The version of what is implied, in front of each hash. Lines without a hash are older: they hold the whole input.
-const VERSION: &str = "2-";
+const VERSION_PREFIX: &str = "2-";
 /// How much of the SHA-256 stands in a line.
 const HASH_LEN: usize = 8;
 /// Who calls with a token, a certificate that names hosts, or one that names something else, as lines have it in `peer`.
-const BY_TOKEN: &str = "token:";
-const BY_DNS: &str = "dns:";
-const BY_CN: &str = "cn:";
+const TOKEN_PREFIX: &str = "token:";
+const DNS_PREFIX: &str = "dns:";
+const CN_PREFIX: &str = "cn:";
 
 thread_local! {
-    static TEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static JSON_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Fields of an audit line that say something of its input, by their names. Empty: not there.
 #[derive(Debug, Clone, Copy)]
-pub struct LineFields<'a> {
+pub struct AuditFields<'a> {
     /// `workload`
     pub workload: &'a str,
     /// `peer`
@@ -52,9 +52,9 @@ pub struct LineFields<'a> {
 }
 
 /// What is left to say of an input beside the fields of its line. Serialises as a merge patch.
-pub struct Rest<'a> {
+pub struct InputPatch<'a> {
     input: &'a Input,
-    texts: [Option<&'a str>; Input::TEXTS.len()],
+    strings: [Option<&'a str>; Input::STRING_FIELDS.len()],
     port: Option<u16>,
     dns: Option<&'a str>,
     token: Option<(&'a str, &'a str)>,
@@ -67,49 +67,49 @@ pub struct InputHash([u8; HASH_LEN]);
 /// The hash of an input once it was asked for: many lines are about one remembered input. It is no part of the input, and not of
 /// its copies, which may become others.
 #[derive(Debug, Default)]
-pub(super) struct KnownHash(OnceLock<InputHash>);
+pub(super) struct CachedHash(OnceLock<InputHash>);
 
-impl Clone for KnownHash {
+impl Clone for CachedHash {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-impl PartialEq for KnownHash {
+impl PartialEq for CachedHash {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for KnownHash {}
+impl Eq for CachedHash {}
 
-impl Hash for KnownHash {
+impl Hash for CachedHash {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 /// Why the input of a line cannot be had.
 #[derive(Debug, Error)]
-pub enum LineError {
+pub enum AuditInputError {
     /// It was written by a release that implies something else.
     #[error("another release wrote it in a way that this one does not know")]
-    Version,
+    UnsupportedVersion,
     /// What its fields say is no input.
     #[error("its fields are not those of a decision: {0}")]
     Input(#[from] serde_json::Error),
     /// What its fields say is not what was decided.
     #[error("its fields do not say what was decided: the hash of that is another one")]
-    Changed,
+    HashMismatch,
 }
 
 impl Input {
     /// What has to be said of this input beside `fields`, which say of it what they say.
     #[must_use]
-    pub fn beside<'a>(&'a self, fields: &LineFields<'a>) -> Rest<'a> {
-        let said = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
+    pub fn patch_against<'a>(&'a self, fields: &AuditFields<'a>) -> InputPatch<'a> {
+        let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
         let (direction, phase) = (self.direction(), self.phase());
-        Rest {
+        InputPatch {
             input: self,
-            texts: Self::TEXTS.map(|name| implied_text(name, direction, phase, fields, said)),
+            strings: Self::STRING_FIELDS.map(|name| implied_string(name, direction, phase, fields, src_ip)),
             port: implied_port(direction, fields),
             dns: implied_dns(direction, fields),
             token: implied_token(direction, phase, fields),
@@ -118,16 +118,16 @@ impl Input {
 
     /// The begin of the SHA-256 of this input as JSON.
     #[must_use]
-    pub fn line_hash(&self) -> InputHash {
-        *self.0.hash.0.get_or_init(|| self.made_hash())
+    pub fn audit_hash(&self) -> InputHash {
+        *self.0.hash.0.get_or_init(|| self.compute_hash())
     }
 
-    fn made_hash(&self) -> InputHash {
-        TEXT.with_borrow_mut(|text| {
-            text.clear();
+    fn compute_hash(&self) -> InputHash {
+        JSON_BUFFER.with_borrow_mut(|buffer| {
+            buffer.clear();
             // An input is texts and numbers: writing them to memory cannot fail.
-            let _ = serde_json::to_writer(&mut *text, self);
-            let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text);
+            let _ = serde_json::to_writer(&mut *buffer, self);
+            let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, buffer);
             let mut hash = [0; HASH_LEN];
             hash.copy_from_slice(&digest.as_ref()[..HASH_LEN]);
             InputHash(hash)
@@ -138,117 +138,117 @@ impl Input {
     ///
     /// # Errors
     /// [`LineError`]: nothing is guessed.
-    pub fn of_line(line: &Value) -> Result<Option<Self>, LineError> {
-        let rest = &line["input"];
-        let Some(hash) = line["input_hash"].as_str() else {
-            return Ok(rest.is_object().then(|| Self::deserialize(rest)).transpose()?);
+    pub fn from_audit_record(record: &Value) -> Result<Option<Self>, AuditInputError> {
+        let patch = &record["input"];
+        let Some(hash) = record["input_hash"].as_str() else {
+            return Ok(patch.is_object().then(|| Self::deserialize(patch)).transpose()?);
         };
-        if !hash.starts_with(VERSION) {
-            return Err(LineError::Version);
+        if !hash.starts_with(VERSION_PREFIX) {
+            return Err(AuditInputError::UnsupportedVersion);
         }
-        let mut whole = implied(line)?;
-        merge(&mut whole, rest);
-        let input = Self::deserialize(whole)?;
-        if input.line_hash().to_string() == hash { Ok(Some(input)) } else { Err(LineError::Changed) }
+        let mut full = implied_input(record)?;
+        merge_patch(&mut full, patch);
+        let input = Self::deserialize(full)?;
+        if input.audit_hash().to_string() == hash { Ok(Some(input)) } else { Err(AuditInputError::HashMismatch) }
     }
 }
 
-impl Rest<'_> {
+impl InputPatch<'_> {
     /// Whether the fields say it all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.texts().next().is_none()
+        self.changed_strings().next().is_none()
             && self.input.dest_port() == self.port
-            && self.says_dns()
-            && self.says_token()
-            && self.input.can().is_empty()
+            && self.dns_is_implied()
+            && self.token_is_implied()
+            && self.input.features().is_empty()
     }
 
-    fn texts(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
-        let own = self.input.texts().map(|text| text.map(|text| &**text));
-        let all = Input::TEXTS.into_iter().zip(own).zip(self.texts);
-        all.filter_map(|((name, own), implied)| (own != implied).then_some((name, own)))
+    fn changed_strings(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
+        let actual = self.input.string_fields().map(|text| text.map(|text| &**text));
+        let fields = Input::STRING_FIELDS.into_iter().zip(actual).zip(self.strings);
+        fields.filter_map(|((name, actual), implied)| (actual != implied).then_some((name, actual)))
     }
 
-    fn says_dns(&self) -> bool {
+    fn dns_is_implied(&self) -> bool {
         match (self.input.peer_dns(), self.dns) {
             ([], None) => true,
-            ([own], Some(implied)) => **own == *implied,
+            ([actual], Some(implied)) => **actual == *implied,
             _ => false,
         }
     }
 
-    fn says_token(&self) -> bool {
+    fn token_is_implied(&self) -> bool {
         match (self.input.token(), self.token) {
             (None, None) => true,
-            (Some(own), Some(implied)) => TokenRest { own, implied: Some(implied) }.is_empty(),
+            (Some(actual), Some(implied)) => TokenPatch { actual, implied: Some(implied) }.is_empty(),
             _ => false,
         }
     }
 }
 
-impl Serialize for Rest<'_> {
+impl Serialize for InputPatch<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        for (name, text) in self.texts() {
+        for (name, text) in self.changed_strings() {
             map.serialize_entry(name, &text)?;
         }
         if self.input.dest_port() != self.port {
             map.serialize_entry("dest_port", &self.input.dest_port())?;
         }
-        if !self.says_dns() {
+        if !self.dns_is_implied() {
             map.serialize_entry("peer_dns", &self.input.0.peer_dns)?;
         }
-        if !self.says_token() {
-            let rest = self.input.token().map(|own| TokenRest { own, implied: self.token });
-            map.serialize_entry("jwt", &rest)?;
+        if !self.token_is_implied() {
+            let patch = self.input.token().map(|actual| TokenPatch { actual, implied: self.token });
+            map.serialize_entry("jwt", &patch)?;
         }
-        if !self.input.can().is_empty() {
-            map.serialize_entry("can", self.input.can())?;
+        if !self.input.features().is_empty() {
+            map.serialize_entry("can", self.input.features())?;
         }
         map.end()
     }
 }
 
 /// The same for a token, whose issuer and subject may be implied.
-struct TokenRest<'a> {
-    own: &'a Token,
+struct TokenPatch<'a> {
+    actual: &'a Token,
     implied: Option<(&'a str, &'a str)>,
 }
 
-impl TokenRest<'_> {
-    fn says_issuer(&self) -> bool {
-        self.implied.is_some_and(|(issuer, _)| *self.own.issuer == *issuer)
+impl TokenPatch<'_> {
+    fn issuer_is_implied(&self) -> bool {
+        self.implied.is_some_and(|(issuer, _)| *self.actual.issuer == *issuer)
     }
 
-    fn says_subject(&self) -> bool {
-        self.own.subject.as_deref() == self.implied.map(|(_, subject)| subject)
+    fn subject_is_implied(&self) -> bool {
+        self.actual.subject.as_deref() == self.implied.map(|(_, subject)| subject)
     }
 
     fn is_empty(&self) -> bool {
-        self.says_issuer() && self.says_subject() && self.own.claims.is_empty()
+        self.issuer_is_implied() && self.subject_is_implied() && self.actual.claims.is_empty()
     }
 }
 
-impl Serialize for TokenRest<'_> {
+impl Serialize for TokenPatch<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        if !self.says_issuer() {
-            map.serialize_entry("issuer", &self.own.issuer)?;
+        if !self.issuer_is_implied() {
+            map.serialize_entry("issuer", &self.actual.issuer)?;
         }
-        if !self.says_subject() {
-            map.serialize_entry("subject", &self.own.subject)?;
+        if !self.subject_is_implied() {
+            map.serialize_entry("subject", &self.actual.subject)?;
         }
-        if !self.own.claims.is_empty() {
-            map.serialize_entry("claims", &self.own.claims)?;
+        if !self.actual.claims.is_empty() {
+            map.serialize_entry("claims", &self.actual.claims)?;
         }
         map.end()
     }
 }
 
 impl fmt::Display for InputHash {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{VERSION}{:016x}", u64::from_be_bytes(self.0))
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{VERSION_PREFIX}{:016x}", u64::from_be_bytes(self.0))
     }
 }
 
@@ -259,82 +259,82 @@ impl Serialize for InputHash {
 }
 
 /// What the fields say of one of [`Input::TEXTS`].
-fn implied_text<'a>(
+fn implied_string<'a>(
     name: &str,
     direction: Direction,
     phase: Phase,
-    fields: &LineFields<'a>,
+    fields: &AuditFields<'a>,
     src_ip: Option<&'a str>,
 ) -> Option<&'a str> {
     let (is_egress, is_request) = (direction == Direction::Egress, phase == Phase::Request);
-    let by_certificate = !is_egress && !fields.peer.is_empty() && !fields.peer.starts_with(BY_TOKEN);
-    let (text, is_so) = match name {
+    let by_certificate = !is_egress && !fields.peer.is_empty() && !fields.peer.starts_with(TOKEN_PREFIX);
+    let (text, applies) = match name {
         "source" => (fields.workload, is_egress),
         "target" => (fields.workload, !is_egress),
         // The line of a connection has the port's name in the place of a host.
         "port" => (fields.dest_host, !is_egress && !is_request),
         "peer" => (fields.peer, by_certificate && fields.peer.starts_with("spiffe://")),
-        "peer_ca" => (if fields.peer_ca.is_empty() { OWN_CA } else { fields.peer_ca }, by_certificate),
-        "peer_cn" => return fields.peer.strip_prefix(BY_CN).filter(|_| by_certificate),
+        "peer_ca" => (if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca }, by_certificate),
+        "peer_cn" => return fields.peer.strip_prefix(CN_PREFIX).filter(|_| by_certificate),
         "src_ip" => (src_ip?, !is_egress),
         "dest_host" => (fields.dest_host, is_egress),
         "method" => (fields.method, is_request),
         "path" => (fields.path, is_request),
         _ => return None,
     };
-    Some(text).filter(|text| is_so && !text.is_empty())
+    Some(text).filter(|text| applies && !text.is_empty())
 }
 
-fn implied_port(direction: Direction, fields: &LineFields<'_>) -> Option<u16> {
+fn implied_port(direction: Direction, fields: &AuditFields<'_>) -> Option<u16> {
     Some(fields.dest_port).filter(|port| direction == Direction::Egress && *port > 0)
 }
 
-fn implied_dns<'a>(direction: Direction, fields: &LineFields<'a>) -> Option<&'a str> {
-    fields.peer.strip_prefix(BY_DNS).filter(|_| direction == Direction::Ingress)
+fn implied_dns<'a>(direction: Direction, fields: &AuditFields<'a>) -> Option<&'a str> {
+    fields.peer.strip_prefix(DNS_PREFIX).filter(|_| direction == Direction::Ingress)
 }
 
 /// Issuer and subject.
-fn implied_token<'a>(direction: Direction, phase: Phase, fields: &LineFields<'a>) -> Option<(&'a str, &'a str)> {
-    let subject = fields.peer.strip_prefix(BY_TOKEN)?;
+fn implied_token<'a>(direction: Direction, phase: Phase, fields: &AuditFields<'a>) -> Option<(&'a str, &'a str)> {
+    let subject = fields.peer.strip_prefix(TOKEN_PREFIX)?;
     (direction == Direction::Ingress && phase == Phase::Request).then_some((fields.peer_ca, subject))
 }
 
 /// What the fields of a line say of its input, as that would say it.
-fn implied(line: &Value) -> Result<Value, LineError> {
-    let direction = Direction::deserialize(&line["direction"])?;
-    let phase = Phase::deserialize(&line["phase"])?;
-    let text = |name: &str| line[name].as_str().unwrap_or_default();
+fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
+    let direction = Direction::deserialize(&record["direction"])?;
+    let phase = Phase::deserialize(&record["phase"])?;
+    let text = |name: &str| record[name].as_str().unwrap_or_default();
     let src: Option<std::net::SocketAddr> = text("src").parse().ok();
     let src_ip = src.map(|src| src.ip().to_canonical().to_string());
-    let fields = LineFields {
+    let fields = AuditFields {
         workload: text("workload"),
         peer: text("peer"),
         peer_ca: text("peer_ca"),
         src: src.map(|src| src.ip()),
         dest_host: text("dest_host"),
-        dest_port: line["dest_port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default(),
+        dest_port: record["dest_port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default(),
         method: text("method"),
         path: text("path"),
     };
-    let mut whole = Map::new();
-    whole.insert("direction".to_owned(), line["direction"].clone());
-    whole.insert("phase".to_owned(), line["phase"].clone());
-    let text = |name: &str| implied_text(name, direction, phase, &fields, src_ip.as_deref());
-    whole.extend(Input::TEXTS.into_iter().filter_map(|name| Some((name.to_owned(), text(name)?.into()))));
+    let mut full = Map::new();
+    full.insert("direction".to_owned(), record["direction"].clone());
+    full.insert("phase".to_owned(), record["phase"].clone());
+    let text = |name: &str| implied_string(name, direction, phase, &fields, src_ip.as_deref());
+    full.extend(Input::STRING_FIELDS.into_iter().filter_map(|name| Some((name.to_owned(), text(name)?.into()))));
     if let Some(port) = implied_port(direction, &fields) {
-        whole.insert("dest_port".to_owned(), port.into());
+        full.insert("dest_port".to_owned(), port.into());
     }
     if let Some(name) = implied_dns(direction, &fields) {
-        whole.insert("peer_dns".to_owned(), vec![name].into());
+        full.insert("peer_dns".to_owned(), vec![name].into());
     }
     if let Some((issuer, subject)) = implied_token(direction, phase, &fields) {
-        whole.insert("jwt".to_owned(), serde_json::json!({"issuer": issuer, "subject": subject}));
+        full.insert("jwt".to_owned(), serde_json::json!({"issuer": issuer, "subject": subject}));
     }
-    Ok(whole.into())
+    Ok(full.into())
 }
 
 /// RFC 7396, section 2.
-fn merge(target: &mut Value, patch: &Value) {
+fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else { return };
     if !target.is_object() {
         *target = Value::Object(Map::new());
@@ -343,7 +343,7 @@ fn merge(target: &mut Value, patch: &Value) {
     for (name, change) in patch {
         match change {
             Value::Null => _ = target.remove(name),
-            Value::Object(_) => merge(target.entry(name.clone()).or_insert(Value::Null), change),
+            Value::Object(_) => merge_patch(target.entry(name.clone()).or_insert(Value::Null), change),
             other => _ = target.insert(name.clone(), other.clone()),
         }
     }

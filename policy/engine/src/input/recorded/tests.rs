@@ -12,23 +12,23 @@ use crate::input::Peer;
 use crate::path::CanonicalPath;
 
 /// A line about `input`, with fields as a supervisor fills them.
-fn line(input: &Input, fields: &LineFields<'_>) -> Value {
-    let rest = input.beside(fields);
-    let mut line = json!({
+fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
+    let patch = input.patch_against(fields);
+    let mut record = json!({
         "direction": input.direction(), "phase": input.phase(), "workload": fields.workload, "peer": fields.peer,
         "peer_ca": fields.peer_ca, "dest_host": fields.dest_host, "dest_port": fields.dest_port, "method": fields.method,
-        "path": fields.path, "input_hash": input.line_hash(),
+        "path": fields.path, "input_hash": input.audit_hash(),
     });
     if let Some(src) = fields.src {
-        line["src"] = std::net::SocketAddr::new(src, 40_000).to_string().into();
+        record["src"] = std::net::SocketAddr::new(src, 40_000).to_string().into();
     }
-    if !rest.is_empty() {
-        line["input"] = serde_json::to_value(&rest).expect("JSON");
+    if !patch.is_empty() {
+        record["input"] = serde_json::to_value(&patch).expect("JSON");
     }
-    line
+    record
 }
 
-const FIELDS: LineFields<'_> = LineFields {
+const FIELDS: AuditFields<'_> = AuditFields {
     workload: "a",
     peer: "",
     peer_ca: "",
@@ -48,13 +48,13 @@ fn path() -> CanonicalPath {
 }
 
 /// Inputs of every kind, the fields of their lines, and what these leave to say.
-fn all() -> Vec<(Input, LineFields<'static>, Value)> {
-    let from: IpAddr = [10, 0, 0, 9].into();
+fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
+    let src_ip: IpAddr = [10, 0, 0, 9].into();
     let host = Host::parse("api.test").expect("a host");
-    let called = LineFields { src: Some(from), dest_host: "a.t.nova", dest_port: 8443, ..FIELDS };
-    let by_us = LineFields { peer: "spiffe://dev.invalid/t/t/w/x", ..called };
-    let ingress = |peer: &Peer| Input::ingress_request("a", "https", peer, from, "GET", &path());
-    let names = |dns: &[&str], cn: Option<&str>, id: Option<SpiffeId>| Peer::Named {
+    let ingress_fields = AuditFields { src: Some(src_ip), dest_host: "a.t.nova", dest_port: 8443, ..FIELDS };
+    let local_peer = AuditFields { peer: "spiffe://dev.invalid/t/t/w/x", ..ingress_fields };
+    let ingress = |peer: &Peer| Input::ingress_request("a", "https", peer, src_ip, "GET", &path());
+    let named_peer = |dns: &[&str], cn: Option<&str>, id: Option<SpiffeId>| Peer::Named {
         ca: "partner".into(),
         id,
         dns: dns.iter().map(|name| Host::parse(name).expect("a host")).collect(),
@@ -69,108 +69,108 @@ fn all() -> Vec<(Input, LineFields<'static>, Value)> {
             claims,
         }))
     };
-    let by_token = LineFields { peer: "token:alice", peer_ca: "https://i", ..called };
+    let token_peer = AuditFields { peer: "token:alice", peer_ca: "https://i", ..ingress_fields };
     let port = json!({"port": "https"});
     vec![
         (Input::egress_request("a", &host, 443, "GET", &path()), FIELDS, Value::Null),
-        (Input::egress_opaque("a", &host, 443), LineFields { method: "CONNECT", path: "", ..FIELDS }, Value::Null),
+        (Input::egress_opaque("a", &host, 443), AuditFields { method: "CONNECT", path: "", ..FIELDS }, Value::Null),
         (Input::egress_connect("a", &host, 443), FIELDS, Value::Null),
         (
             Input::egress_request("a", &host, 443, "GET", &path())
                 .with_upgrade("websocket")
-                .with_abilities(["via".into()]),
+                .with_features(["via".into()]),
             FIELDS,
             json!({"upgrade": "websocket", "can": ["via"]}),
         ),
         (
-            Input::egress_icmp("a", from, "echo"),
-            LineFields { dest_host: "10.0.0.9", dest_port: 0, method: "", path: "", ..FIELDS },
+            Input::egress_icmp("a", src_ip, "echo"),
+            AuditFields { dest_host: "10.0.0.9", dest_port: 0, method: "", path: "", ..FIELDS },
             json!({"icmp": "echo"}),
         ),
         // The line says another destination than the decision, as after an upgrade to port 443 that was refused.
         (Input::egress_request("a", &host, 80, "GET", &path()), FIELDS, json!({"dest_port": 80})),
-        (ingress(&Peer::Own(id())), by_us, port.clone()),
+        (ingress(&Peer::Local(id())), local_peer, port.clone()),
         (
-            Input::ingress_connect("a", "https", &Peer::Own(id()), from),
-            LineFields { dest_host: "https", ..by_us },
+            Input::ingress_connect("a", "https", &Peer::Local(id()), src_ip),
+            AuditFields { dest_host: "https", ..local_peer },
             Value::Null,
         ),
-        (ingress(&Peer::Anonymous), called, port.clone()),
+        (ingress(&Peer::Anonymous), ingress_fields, port.clone()),
         (
             ingress(&Peer::External { ca: "partner".into(), id: id() }),
-            LineFields { peer_ca: "partner", ..by_us },
+            AuditFields { peer_ca: "partner", ..local_peer },
             port.clone(),
         ),
         (
-            ingress(&names(&["p.test"], None, None)),
-            LineFields { peer: "dns:p.test", peer_ca: "partner", ..called },
+            ingress(&named_peer(&["p.test"], None, None)),
+            AuditFields { peer: "dns:p.test", peer_ca: "partner", ..ingress_fields },
             port.clone(),
         ),
         (
-            ingress(&names(&[], Some("gw"), None)),
-            LineFields { peer: "cn:gw", peer_ca: "partner", ..called },
+            ingress(&named_peer(&[], Some("gw"), None)),
+            AuditFields { peer: "cn:gw", peer_ca: "partner", ..ingress_fields },
             port.clone(),
         ),
         (
-            ingress(&names(&["p.test", "q.test"], Some("gw"), Some(id()))),
-            LineFields { peer_ca: "partner", ..by_us },
+            ingress(&named_peer(&["p.test", "q.test"], Some("gw"), Some(id()))),
+            AuditFields { peer_ca: "partner", ..local_peer },
             json!({"port": "https", "peer_cn": "gw", "peer_dns": ["p.test", "q.test"]}),
         ),
-        (token(Some("alice"), &[]), by_token, port.clone()),
+        (token(Some("alice"), &[]), token_peer, port.clone()),
         (
             token(Some("alice"), &[("group", "staff")]),
-            by_token,
+            token_peer,
             json!({"port": "https", "jwt": {"claims": {"group": ["staff"]}}}),
         ),
         // A subject that is shown in another spelling, and none at all.
         (
             token(Some("a\nb"), &[]),
-            LineFields { peer: "token:a\\u{a}b", ..by_token },
+            AuditFields { peer: "token:a\\u{a}b", ..token_peer },
             json!({"port": "https", "jwt": {"subject": "a\nb"}}),
         ),
         (
             token(None, &[]),
-            LineFields { peer: "token:", ..by_token },
+            AuditFields { peer: "token:", ..token_peer },
             json!({"port": "https", "jwt": {"subject": null}}),
         ),
         // The line names somebody of whom the decision knew nothing.
-        (ingress(&Peer::Anonymous), by_token, json!({"port": "https", "jwt": null})),
-        (ingress(&Peer::Anonymous), by_us, json!({"port": "https", "peer": null, "peer_ca": null})),
+        (ingress(&Peer::Anonymous), token_peer, json!({"port": "https", "jwt": null})),
+        (ingress(&Peer::Anonymous), local_peer, json!({"port": "https", "peer": null, "peer_ca": null})),
     ]
 }
 
 #[test]
-fn a_line_says_each_part_of_its_input_once_and_gives_all_of_it_back() {
-    for (input, fields, rest) in all() {
-        let line = line(&input, &fields);
-        assert_eq!(line["input"], rest, "{line}");
-        assert_eq!(Input::of_line(&line).expect("an input"), Some(input), "{line}");
+fn round_trips_with_minimal_patch() {
+    for (input, fields, patch) in cases() {
+        let record = audit_record(&input, &fields);
+        assert_eq!(record["input"], patch, "{record}");
+        assert_eq!(Input::from_audit_record(&record).expect("an input"), Some(input), "{record}");
     }
 }
 
 #[test]
-fn no_input_is_guessed_from_a_line_that_was_changed_or_that_another_release_wrote() {
-    for (input, fields, _) in all() {
-        let good = line(&input, &fields);
-        let mut changed = good.clone();
+fn rejects_modified_or_unsupported_record() {
+    for (input, fields, _) in cases() {
+        let valid = audit_record(&input, &fields);
+        let mut changed = valid.clone();
         changed["workload"] = "another".into();
-        assert!(matches!(Input::of_line(&changed), Err(LineError::Changed)), "{changed}");
-        let hash = good["input_hash"].as_str().expect("a hash").replacen("2-", "3-", 1);
-        let mut later = good.clone();
-        later["input_hash"] = hash.into();
-        assert!(matches!(Input::of_line(&later), Err(LineError::Version)), "{later}");
-        let mut without = good;
-        without["direction"] = Value::Null;
-        assert!(matches!(Input::of_line(&without), Err(LineError::Input(_))), "{without}");
+        assert!(matches!(Input::from_audit_record(&changed), Err(AuditInputError::HashMismatch)), "{changed}");
+        let hash = valid["input_hash"].as_str().expect("a hash").replacen("2-", "3-", 1);
+        let mut newer_version = valid.clone();
+        newer_version["input_hash"] = hash.into();
+        assert!(matches!(Input::from_audit_record(&newer_version), Err(AuditInputError::UnsupportedVersion)), "{newer_version}");
+        let mut incomplete = valid;
+        incomplete["direction"] = Value::Null;
+        assert!(matches!(Input::from_audit_record(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");
     }
 }
 
 #[test]
-fn lines_of_earlier_releases_hold_the_whole_input() {
-    for (input, fields, _) in all() {
-        let line = json!({"workload": fields.workload, "peer": "wrong", "path": "unparsed", "input": input});
-        assert_eq!(Input::of_line(&line).expect("an input"), Some(input), "{line}");
+fn reads_legacy_records_with_full_input() {
+    for (input, fields, _) in cases() {
+        let record = json!({"workload": fields.workload, "peer": "wrong", "path": "unparsed", "input": input});
+        assert_eq!(Input::from_audit_record(&record).expect("an input"), Some(input), "{record}");
     }
-    assert!(matches!(Input::of_line(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
-    assert!(Input::of_line(&json!({"input": {"direction": "egress"}})).is_err());
+    assert!(matches!(Input::from_audit_record(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
+    assert!(Input::from_audit_record(&json!({"input": {"direction": "egress"}})).is_err());
 }

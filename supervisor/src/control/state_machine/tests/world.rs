@@ -13,10 +13,10 @@ use crate::reason::Reason;
 
 /// Connections that do not end by themselves are cut soon.
 pub(super) fn timing() -> Timing {
-    Timing { cut_deadline: Duration::from_millis(200), ..Timing::default() }
+    Timing { abort_timeout: Duration::from_millis(200), ..Timing::default() }
 }
 
-pub(super) fn order(ports: &[u16], is_hybrid: bool, is_ready: bool) -> Arc<EndpointSpec> {
+pub(super) fn make_spec(ports: &[u16], is_hybrid: bool, is_ready: bool) -> Arc<EndpointSpec> {
     let hybrid = proto::HybridVsock { file: "v.sock".into(), ..proto::HybridVsock::default() };
     let port = |number: &u16| proto::Port {
         name: format!("p{number}"),
@@ -42,17 +42,17 @@ pub(super) fn order(ports: &[u16], is_hybrid: bool, is_ready: bool) -> Arc<Endpo
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum PendingRequest {
     Credentials,
-    App,
+    HealthCheck,
 }
 
 /// What the steps of a life have done, and what it will hear if it asks.
-pub(super) struct World {
-    pub(super) life: Life,
-    pub(super) goal: Goal,
+pub(super) struct Simulator {
+    pub(super) machine: EndpointStateMachine,
+    pub(super) desired: DesiredState,
     time: Instant,
-    pub(super) svid: Svid,
+    pub(super) svid: SvidStatus,
     pub(super) is_expired: bool,
     pub(super) is_known: bool,
     /// Calls are decided, and not all refused.
@@ -60,230 +60,230 @@ pub(super) struct World {
     /// Ports and guest socket cannot be opened.
     pub(super) is_blocked: bool,
     pub(super) open: usize,
-    pub(super) stage: Stage,
+    pub(super) stage: EndpointStage,
     /// The ports, and whether each listens.
     pub(super) ports: BTreeMap<u16, bool>,
     pub(super) has_acceptor: bool,
-    pub(super) follows_svid: bool,
+    pub(super) watches_svid: bool,
     has_route: bool,
     pub(super) adds_route: bool,
     pub(super) releases_route: bool,
     /// The other instance serves the callers, as far as can be seen from here.
-    pub(super) other: bool,
+    pub(super) other_serving: bool,
     /// What the life has heard of that.
-    has_heard: bool,
+    other_notified: bool,
     /// Whether the other instance was told that callers are served here, and how often it was told anything.
-    pub(super) shares: (Option<bool>, usize),
+    pub(super) advertised: (Option<bool>, usize),
     /// New callers are left to it.
-    pub(super) is_left: bool,
-    asked: Option<Asked>,
+    pub(super) handed_over: bool,
+    pending: Option<PendingRequest>,
     was_healthy: bool,
-    pub(super) reports: Vec<(Phase, Why)>,
-    pub(super) drained: Vec<(Why, usize)>,
+    pub(super) reports: Vec<(Phase, PhaseReason)>,
+    pub(super) drained: Vec<(PhaseReason, usize)>,
     /// How often time alone woke the life.
-    pub(super) wakes: usize,
+    pub(super) timer_events: usize,
 }
 
-impl World {
-    pub(super) fn new(order: Arc<EndpointSpec>) -> Self {
+impl Simulator {
+    pub(super) fn new(spec: Arc<EndpointSpec>) -> Self {
         let time = Instant::now();
-        let now = Now { time, has_svid: false, is_known: true, decides: true, open: 0, is_quiet: true };
-        let goal = Goal { order, end: None, suspended: false };
-        let (life, steps) = Life::begin(goal.clone(), timing(), &now);
-        let mut world = Self {
-            life,
-            goal,
+        let now = Conditions { time, has_svid: false, is_in_policy: true, can_authorize: true, open_connections: 0, is_idle: true };
+        let desired = DesiredState { spec, stop: None, suspended: false };
+        let (machine, actions) = EndpointStateMachine::new(desired.clone(), timing(), &now);
+        let mut sim = Self {
+            machine,
+            desired,
             time,
-            svid: Svid::Ready { refused: None },
+            svid: SvidStatus::Ready { rejected: None },
             is_expired: false,
             is_known: true,
             decides: true,
             is_blocked: false,
             open: 0,
-            stage: Stage::Waiting,
+            stage: EndpointStage::Waiting,
             ports: BTreeMap::new(),
             has_acceptor: false,
-            follows_svid: false,
+            watches_svid: false,
             has_route: false,
             adds_route: false,
             releases_route: false,
-            other: false,
-            has_heard: false,
-            shares: (None, 0),
-            is_left: false,
-            asked: None,
+            other_serving: false,
+            other_notified: false,
+            advertised: (None, 0),
+            handed_over: false,
+            pending: None,
             was_healthy: false,
             reports: Vec::new(),
             drained: Vec::new(),
-            wakes: 0,
+            timer_events: 0,
         };
-        world.act(steps);
-        world
+        sim.execute_all(actions);
+        sim
     }
 
-    fn now(&self) -> Now {
-        let has_svid = self.follows_svid && !self.is_expired && matches!(self.svid, Svid::Ready { .. });
+    fn now(&self) -> Conditions {
+        let has_svid = self.watches_svid && !self.is_expired && matches!(self.svid, SvidStatus::Ready { .. });
         let (is_known, decides, is_quiet) = (self.is_known, self.decides, self.open == 0);
-        Now { time: self.time, has_svid, is_known, decides, open: self.open, is_quiet }
+        Conditions { time: self.time, has_svid, is_in_policy: is_known, can_authorize: decides, open_connections: self.open, is_idle: is_quiet }
     }
 
-    pub(super) fn hear(&mut self, event: Event) {
-        let steps = self.life.take(event, &self.now());
-        self.act(steps);
-        self.check();
+    pub(super) fn send(&mut self, event: Event) {
+        let actions = self.machine.handle(event, &self.now());
+        self.execute_all(actions);
+        self.assert_invariants();
     }
 
-    pub(super) fn want(&mut self, change: impl FnOnce(&mut Goal)) {
-        change(&mut self.goal);
-        self.hear(Event::Goal(self.goal.clone()));
+    pub(super) fn update_desired(&mut self, change: impl FnOnce(&mut DesiredState)) {
+        change(&mut self.desired);
+        self.send(Event::Desired(self.desired.clone()));
     }
 
-    fn act(&mut self, steps: Vec<Step>) {
-        let mut steps = VecDeque::from(steps);
-        while let Some(step) = steps.pop_front() {
-            if let Some(answer) = self.step(step) {
-                assert!(steps.is_empty(), "nothing follows on what is answered at once");
-                steps.extend(self.life.take(answer, &self.now()));
+    fn execute_all(&mut self, actions: Vec<Action>) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            if let Some(event) = self.step(action) {
+                assert!(actions.is_empty(), "nothing follows on what is answered at once");
+                actions.extend(self.machine.handle(event, &self.now()));
             }
         }
     }
 
-    fn step(&mut self, step: Step) -> Option<Event> {
+    fn step(&mut self, step: Action) -> Option<Event> {
         assert!(self.drained.is_empty(), "{step:?} after the end");
-        let ends = self.goal.end.is_some();
+        let terminating = self.desired.stop.is_some();
         match step {
-            Step::Stage(stage) => {
-                assert!(stage >= Stage::Draining || !ends, "an ending endpoint serves nothing new");
+            Action::Stage(stage) => {
+                assert!(stage >= EndpointStage::Draining || !terminating, "an ending endpoint serves nothing new");
                 assert!(
-                    stage != Stage::Draining || self.stage > Stage::Waiting,
+                    stage != EndpointStage::Draining || self.stage > EndpointStage::Waiting,
                     "a drain would let the guest call out"
                 );
                 let may_decide = self.is_known && self.decides;
-                let may_serve = self.now().has_svid && may_decide && self.was_healthy && !self.goal.suspended;
-                assert!(stage != Stage::Serving || may_serve && self.ports.values().all(|listens| *listens));
+                let may_serve = self.now().has_svid && may_decide && self.was_healthy && !self.desired.suspended;
+                assert!(stage != EndpointStage::Serving || may_serve && self.ports.values().all(|listens| *listens));
                 self.stage = stage;
             }
-            Step::Report(phase, why, _) => self.reports.push((phase, why)),
-            Step::Open { order, listen } => {
-                assert!(!ends, "an ending endpoint opens nothing");
-                assert!(!listen || order.state == State::Ready, "it listens on READY only");
+            Action::Report(phase, reason, _) => self.reports.push((phase, reason)),
+            Action::Open { spec, listen } => {
+                assert!(!terminating, "an ending endpoint opens nothing");
+                assert!(!listen || spec.state == State::Ready, "it listens on READY only");
                 if self.is_blocked {
-                    let failure = Failure { why: Why::BindFailed, message: String::new() };
+                    let failure = OpenError { reason: PhaseReason::BindFailed, message: String::new() };
                     return Some(Event::Opened(Err(failure)));
                 }
                 self.has_acceptor = true;
-                let wanted = order.workload.ports.iter().map(|port| port.port);
-                self.is_left &= !listen;
+                let wanted = spec.workload.ports.iter().map(|port| port.port);
+                self.handed_over &= !listen;
                 let listens = |number: u16| listen || self.ports.get(&number).is_some_and(|listens| *listens);
                 self.ports = wanted.map(|number| (number, listens(number))).collect();
                 return Some(Event::Opened(Ok(())));
             }
-            Step::CloseGuest => {
-                assert!(ends || self.goal.suspended, "nothing else changed");
+            Action::CloseGuest => {
+                assert!(terminating || self.desired.suspended, "nothing else changed");
                 self.has_acceptor = false;
             }
-            Step::AwaitGuest(_) | Step::GuestLost => {}
-            Step::FollowSvid => {
-                assert!(!ends);
-                self.follows_svid = true;
+            Action::AwaitGuest(_) | Action::GuestLost => {}
+            Action::WatchSvid => {
+                assert!(!terminating);
+                self.watches_svid = true;
                 return Some(Event::Svid(self.svid.clone()));
             }
-            Step::AddRoute => {
-                assert!(!ends && !self.adds_route && !self.releases_route, "one at a time");
+            Action::AddRoute => {
+                assert!(!terminating && !self.adds_route && !self.releases_route, "one at a time");
                 self.adds_route = true;
             }
-            Step::ReleaseRoute => {
-                assert!(ends && !self.adds_route && self.stage == Stage::Closed, "the route goes last");
+            Action::ReleaseRoute => {
+                assert!(terminating && !self.adds_route && self.stage == EndpointStage::Closed, "the route goes last");
                 self.releases_route = true;
             }
-            Step::AskCredentials => self.asked = Some(Asked::Credentials),
-            Step::Check(_) => self.asked = Some(Asked::App),
-            Step::Share(is_served) => {
-                let listens = !self.is_left && self.ports.values().all(|listens| *listens);
+            Action::FetchCredentials => self.pending = Some(PendingRequest::Credentials),
+            Action::Check(_) => self.pending = Some(PendingRequest::HealthCheck),
+            Action::Advertise(is_served) => {
+                let listens = !self.handed_over && self.ports.values().all(|listens| *listens);
                 assert!(!is_served || listens && self.decides, "nobody may count on it");
-                (self.shares, self.has_heard) = ((Some(is_served), self.shares.1 + 1), false);
+                (self.advertised, self.other_notified) = ((Some(is_served), self.advertised.1 + 1), false);
             }
-            Step::LeaveCallers => {
-                assert!(!ends && self.other && self.shares.0 == Some(false));
-                self.is_left = true;
+            Action::HandOver => {
+                assert!(!terminating && self.other_serving && self.advertised.0 == Some(false));
+                self.handed_over = true;
                 self.ports.values_mut().for_each(|listens| *listens = false);
             }
-            Step::TakeCallers(order) => {
-                assert!(!ends && !self.other && self.is_left && order.state == State::Ready);
-                self.is_left = false;
+            Action::ResumeListening(spec) => {
+                assert!(!terminating && !self.other_serving && self.handed_over && spec.state == State::Ready);
+                self.handed_over = false;
                 self.ports.values_mut().for_each(|listens| *listens = true);
             }
-            Step::StopAsking => self.asked = None,
-            Step::GiveBack => {
+            Action::CancelPending => self.pending = None,
+            Action::ReleaseResources => {
                 self.ports.clear();
-                self.shares.0 = None;
-                self.follows_svid = false;
+                self.advertised.0 = None;
+                self.watches_svid = false;
             }
-            Step::Drained(why, cut) => self.drained.push((why, cut)),
+            Action::Drained(reason, aborted) => self.drained.push((reason, aborted)),
         }
         None
     }
 
-    fn check(&self) {
-        let (ends, is_revoked) = (self.goal.end.is_some(), matches!(self.svid, Svid::Revoked(_)));
-        assert!(!ends || self.stage >= Stage::Draining, "{:?}", self.stage);
-        if !ends && (self.goal.suspended || is_revoked && self.follows_svid) {
-            assert_eq!(self.stage, Stage::Waiting, "nobody may use what was taken back");
+    fn assert_invariants(&self) {
+        let (terminating, is_revoked) = (self.desired.stop.is_some(), matches!(self.svid, SvidStatus::Revoked(_)));
+        assert!(!terminating || self.stage >= EndpointStage::Draining, "{:?}", self.stage);
+        if !terminating && (self.desired.suspended || is_revoked && self.watches_svid) {
+            assert_eq!(self.stage, EndpointStage::Waiting, "nobody may use what was taken back");
         }
-        assert!(ends || self.other || !self.is_left, "somebody must answer callers");
-        if self.life.is_over() {
-            let held = (self.has_acceptor, self.follows_svid, self.has_route, self.adds_route, self.releases_route);
+        assert!(terminating || self.other_serving || !self.handed_over, "somebody must answer callers");
+        if self.machine.is_terminated() {
+            let held = (self.has_acceptor, self.watches_svid, self.has_route, self.adds_route, self.releases_route);
             assert_eq!(held, (false, false, false, false, false), "what is over holds nothing");
             assert!(
-                self.ports.is_empty() && self.shares.0.is_none() && self.asked.is_none() && self.drained.len() == 1
+                self.ports.is_empty() && self.advertised.0.is_none() && self.pending.is_none() && self.drained.len() == 1
             );
         }
     }
 
     /// The other instance serves the callers or does not, and the life hears of it if it wants to.
-    pub(super) fn other(&mut self, serves: bool) {
-        self.other = serves;
-        if self.shares.0 == Some(false) && self.has_heard != serves {
-            self.has_heard = serves;
-            self.hear(Event::Other(serves));
+    pub(super) fn set_other_serving(&mut self, serves: bool) {
+        self.other_serving = serves;
+        if self.advertised.0 == Some(false) && self.other_notified != serves {
+            self.other_notified = serves;
+            self.send(Event::OtherInstance(serves));
         }
     }
 
     /// Answers what the app or the credentials were asked.
-    pub(super) fn answer(&mut self, is_good: bool) {
-        match self.asked.take() {
-            Some(Asked::Credentials) => self.hear(Event::Credentials),
-            Some(Asked::App) => {
-                self.was_healthy |= is_good;
-                let sick = Sick { port: 1, reason: Reason::GuestRefused, others_answer: false, remedy: "" };
-                self.hear(Event::Checked { result: if is_good { Ok(()) } else { Err(sick) }, is_gone: false });
+    pub(super) fn respond(&mut self, succeeds: bool) {
+        match self.pending.take() {
+            Some(PendingRequest::Credentials) => self.send(Event::CredentialsFetched),
+            Some(PendingRequest::HealthCheck) => {
+                self.was_healthy |= succeeds;
+                let failure = CheckFailure { port: 1, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
+                self.send(Event::Checked { result: if succeeds { Ok(()) } else { Err(failure) }, is_gone: false });
             }
             None => {}
         }
     }
 
     /// Answers what was asked about the route.
-    pub(super) fn route(&mut self, is_good: bool) {
+    pub(super) fn complete_route(&mut self, succeeds: bool) {
         if self.adds_route {
-            (self.adds_route, self.has_route) = (false, is_good);
-            self.hear(Event::Routed(if is_good { Ok(()) } else { Err(String::new()) }));
+            (self.adds_route, self.has_route) = (false, succeeds);
+            self.send(Event::Routed(if succeeds { Ok(()) } else { Err(String::new()) }));
         } else if self.releases_route {
             (self.releases_route, self.has_route) = (false, false);
-            self.hear(Event::Released);
+            self.send(Event::Released);
         }
     }
 
-    pub(super) fn wait(&mut self, time: Duration) {
-        let until = self.time + time;
-        while let Some(wakes) = self.life.wakes().filter(|wakes| *wakes <= until) {
-            self.time = self.time.max(wakes);
-            self.wakes += 1;
-            self.hear(Event::Time);
+    pub(super) fn wait(&mut self, duration: Duration) {
+        let until = self.time + duration;
+        while let Some(deadline) = self.machine.next_timeout().filter(|deadline| *deadline <= until) {
+            self.time = self.time.max(deadline);
+            self.timer_events += 1;
+            self.send(Event::Timeout);
         }
         self.time = until;
     }
 
-    pub(super) fn has_come_to(&self, phase: Phase) -> bool {
-        self.reports.iter().any(|(told, _)| *told == phase)
+    pub(super) fn has_reported(&self, phase: Phase) -> bool {
+        self.reports.iter().any(|(reported, _)| *reported == phase)
     }
 }

@@ -9,7 +9,7 @@ use nova_proto::control::endpoint::Backend as ProtoBackend;
 use super::*;
 use crate::control::convert;
 
-fn order(pod: &str, generation: u64, ip: &str, cid: u32, wanted: proto::State) -> EndpointSpec {
+fn make_spec(pod: &str, generation: u64, ip: &str, cid: u32, state: proto::State) -> EndpointSpec {
     let message = proto::Endpoint {
         workload_id: "x".into(),
         spiffe_id: "spiffe://dev.invalid/t/t/w/x".into(),
@@ -18,7 +18,7 @@ fn order(pod: &str, generation: u64, ip: &str, cid: u32, wanted: proto::State) -
         workload_ip: ip.into(),
         backend: Some(ProtoBackend::VsockCid(cid)),
         isolation: "shared".into(),
-        state: wanted as i32,
+        state: state as i32,
         boot_token: vec![7; 16],
         ..proto::Endpoint::default()
     };
@@ -26,301 +26,301 @@ fn order(pod: &str, generation: u64, ip: &str, cid: u32, wanted: proto::State) -
 }
 
 fn a(generation: u64) -> EndpointSpec {
-    order("a", generation, "10.0.0.1", 3, proto::State::Ready)
+    make_spec("a", generation, "10.0.0.1", 3, proto::State::Ready)
 }
 
 fn b(generation: u64) -> EndpointSpec {
-    order("b", generation, "10.0.0.2", 4, proto::State::Ready)
+    make_spec("b", generation, "10.0.0.2", 4, proto::State::Ready)
 }
 
-fn upsert(order: EndpointSpec) -> Update {
-    Update::Upsert(Box::new(Ok(order)))
+fn upsert(spec: EndpointSpec) -> Update {
+    Update::Upsert(Box::new(Ok(spec)))
 }
 
-fn snapshot(epoch: u64, orders: Vec<EndpointSpec>) -> Update {
-    Update::Snapshot { epoch, rows: orders.into_iter().map(Ok).collect() }
+fn snapshot(epoch: u64, specs: Vec<EndpointSpec>) -> Update {
+    Update::Snapshot { epoch, rows: specs.into_iter().map(Ok).collect() }
 }
 
-fn table(orders: Vec<EndpointSpec>) -> Table {
-    let mut table = Table::default();
-    let started = table.apply(snapshot(1, orders.clone()));
-    assert_eq!(started, orders.into_iter().map(Action::Start).collect::<Vec<_>>());
+fn table(specs: Vec<EndpointSpec>) -> AssignmentTable {
+    let mut table = AssignmentTable::default();
+    let started = table.apply(snapshot(1, specs.clone()));
+    assert_eq!(started, specs.into_iter().map(Action::Start).collect::<Vec<_>>());
     table
 }
 
 /// The one refusal in `actions`, which must hold nothing else.
-fn refusal(actions: &[Action]) -> (Why, &str) {
+fn expect_rejection(actions: &[Action]) -> (PhaseReason, &str) {
     match actions {
-        [Action::Report(Verdict { phase: Phase::Rejected, why, message, .. })] => (*why, message),
+        [Action::Report(PodStatus { phase: Phase::Rejected, reason, message, .. })] => (*reason, message),
         other => panic!("one refusal and nothing else, not {other:?}"),
     }
 }
 
 fn is_drained(action: &Action, pod: &str, generation: u64) -> bool {
-    matches!(action, Action::Report(verdict) if verdict.phase == Phase::Drained && verdict.pod == pod
-        && verdict.generation == generation)
+    matches!(action, Action::Report(status) if status.phase == Phase::Drained && status.pod == pod
+        && status.generation == generation)
 }
 
 #[test]
-fn an_older_generation_is_refused_with_both_numbers() {
+fn rejects_older_generation() {
     let mut table = table(vec![a(7)]);
     let actions = table.apply(upsert(a(6)));
-    let (why, message) = refusal(&actions);
-    assert_eq!(why, Why::OlderGeneration);
+    let (reason, message) = expect_rejection(&actions);
+    assert_eq!(reason, PhaseReason::OlderGeneration);
     assert!(message.contains('6') && message.contains('7') && message.contains("newer epoch"), "{message}");
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(6)))), [], "a remove for an old generation is ignored");
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(6)))), [], "a remove for an old generation is ignored");
     assert_eq!(table.apply(upsert(a(7))), [], "a repeat changes nothing");
 }
 
 #[test]
-fn an_older_generation_is_refused_also_after_the_pod_is_gone() {
+fn rejects_older_generation_after_removal() {
     let mut table = table(vec![a(7)]);
-    table.apply(Update::Remove(Key::of(&a(7))));
-    table.ended(&Key::of(&a(7)));
-    assert_eq!(refusal(&table.apply(upsert(a(6)))).0, Why::OlderGeneration);
+    table.apply(Update::Remove(EndpointKey::from_spec(&a(7))));
+    table.on_task_exit(&EndpointKey::from_spec(&a(7)));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(6)))).0, PhaseReason::OlderGeneration);
     assert_eq!(table.apply(upsert(a(7))), [Action::Start(a(7))], "the same generation may come back");
 }
 
 #[test]
-fn a_newer_generation_closes_the_old_one_and_starts_when_that_has_ended() {
+fn starts_successor_after_old_task_exits() {
     let mut table = table(vec![a(7)]);
-    assert_eq!(table.apply(upsert(a(8))), [Action::Close(Key::of(&a(7)), Why::Superseded)]);
+    assert_eq!(table.apply(upsert(a(8))), [Action::Close(EndpointKey::from_spec(&a(7)), PhaseReason::Superseded)]);
     assert_eq!(table.apply(upsert(a(9))), [], "the newest wins while the old one ends");
-    assert_eq!(table.ended(&Key::of(&a(7))), [Action::Start(a(9))]);
-    assert_eq!(table.ended(&Key::of(&a(7))), [], "a second end of the old one means nothing");
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(a(9))]);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [], "a second end of the old one means nothing");
 }
 
 #[test]
-fn a_newer_generation_may_change_everything() {
+fn newer_generation_may_change_address() {
     let mut table = table(vec![a(7)]);
-    let moved = order("a", 8, "10.0.0.9", 30, proto::State::Pending);
+    let moved = make_spec("a", 8, "10.0.0.9", 30, proto::State::Pending);
     table.apply(upsert(moved.clone()));
-    let taker = order("c", 1, "10.0.0.1", 5, proto::State::Ready);
-    assert_eq!(refusal(&table.apply(upsert(taker.clone()))).0, Why::IpInUse, "the old one has not ended");
-    assert_eq!(table.ended(&Key::of(&a(7))), [Action::Start(moved), Action::Start(taker)]);
+    let contender = make_spec("c", 1, "10.0.0.1", 5, proto::State::Ready);
+    assert_eq!(expect_rejection(&table.apply(upsert(contender.clone()))).0, PhaseReason::IpInUse, "the old one has not ended");
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(moved), Action::Start(contender)]);
 }
 
 #[test]
-fn a_second_owner_of_an_address_or_cid_is_refused_and_the_first_left_alone() {
+fn rejects_duplicate_ip_and_cid() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(refusal(&table.apply(upsert(order("b", 1, "10.0.0.1", 4, proto::State::Ready)))).0, Why::IpInUse);
-    assert_eq!(refusal(&table.apply(upsert(order("c", 1, "10.0.0.3", 3, proto::State::Ready)))).0, Why::CidInUse);
+    assert_eq!(expect_rejection(&table.apply(upsert(make_spec("b", 1, "10.0.0.1", 4, proto::State::Ready)))).0, PhaseReason::IpInUse);
+    assert_eq!(expect_rejection(&table.apply(upsert(make_spec("c", 1, "10.0.0.3", 3, proto::State::Ready)))).0, PhaseReason::CidInUse);
     assert_eq!(table.apply(upsert(a(1))), []);
 }
 
 #[test]
-fn a_workload_of_another_tenant_with_the_same_id_waits_until_the_first_is_gone() {
+fn parks_workload_id_of_other_tenant() {
     let mut table = table(vec![a(1)]);
     let mut other = b(1);
     other.workload.tenant = "u".parse().expect("valid");
     let actions = table.apply(upsert(other.clone()));
-    let (why, message) = refusal(&actions);
-    assert_eq!(why, Why::WorkloadInUse);
+    let (reason, message) = expect_rejection(&actions);
+    assert_eq!(reason, PhaseReason::WorkloadInUse);
     assert!(message.contains("workload x of tenant t"), "{message}");
-    table.apply(Update::Remove(Key::of(&a(1))));
-    assert_eq!(table.ended(&Key::of(&a(1)))[1..], [Action::Start(other)]);
+    table.apply(Update::Remove(EndpointKey::from_spec(&a(1))));
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1)))[1..], [Action::Start(other)]);
 }
 
 #[test]
-fn the_second_owner_starts_when_the_first_is_removed_and_drained() {
+fn starts_parked_spec_after_removal() {
     let mut table = table(vec![a(5)]);
-    let draining = order("a", 5, "10.0.0.1", 3, proto::State::Draining);
+    let draining = make_spec("a", 5, "10.0.0.1", 3, proto::State::Draining);
     let actions = table.apply(upsert(draining.clone()));
-    assert_eq!(actions, [Action::Update(draining.clone()), Action::Drain(Key::of(&a(5)), Why::Ordered)]);
-    let second = order("b", 1, "10.0.0.1", 4, proto::State::Pending);
-    assert_eq!(refusal(&table.apply(upsert(second.clone()))).0, Why::IpInUse);
-    assert_eq!(table.ended(&Key::of(&a(5))), [], "drained, but not removed: the address is still held");
-    assert_eq!(refusal(&table.apply(upsert(second.clone()))).0, Why::IpInUse);
-    let actions = table.apply(Update::Remove(Key::of(&a(5))));
-    let expected = [Action::Repeat(Key::of(&a(5))), Action::Forget(Key::of(&a(5)).pod), Action::Start(second.clone())];
+    assert_eq!(actions, [Action::Update(draining.clone()), Action::Drain(EndpointKey::from_spec(&a(5)), PhaseReason::Requested)]);
+    let second = make_spec("b", 1, "10.0.0.1", 4, proto::State::Pending);
+    assert_eq!(expect_rejection(&table.apply(upsert(second.clone()))).0, PhaseReason::IpInUse);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(5))), [], "drained, but not removed: the address is still held");
+    assert_eq!(expect_rejection(&table.apply(upsert(second.clone()))).0, PhaseReason::IpInUse);
+    let actions = table.apply(Update::Remove(EndpointKey::from_spec(&a(5))));
+    let expected = [Action::Resend(EndpointKey::from_spec(&a(5))), Action::Forget(EndpointKey::from_spec(&a(5)).pod), Action::Start(second.clone())];
     assert_eq!(actions, expected);
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(5)))).len(), 1, "b is untouched by a late remove of a");
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(5)))).len(), 1, "b is untouched by a late remove of a");
     assert_eq!(table.apply(upsert(second)), []);
 }
 
 #[test]
-fn an_endpoint_that_is_another_instances_now_ends_and_its_address_is_free() {
-    let elsewhere = || {
+fn releases_reassigned_endpoint() {
+    let reassigned = || {
         let (pod, message) = ("a".to_owned(), "dedicated".to_owned());
-        Err(Rejection { pod, generation: 1, why: Why::DedicatedNotHere, message })
+        Err(Rejection { pod, generation: 1, reason: PhaseReason::DedicatedNotHere, message })
     };
-    let ends = Action::Close(Key::of(&a(1)), Why::Ordered);
+    let close = Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested);
     for update in
-        [Update::Upsert(Box::new(elsewhere())), Update::Snapshot { epoch: 1, rows: vec![elsewhere(), Ok(b(1))] }]
+        [Update::Upsert(Box::new(reassigned())), Update::Snapshot { epoch: 1, rows: vec![reassigned(), Ok(b(1))] }]
     {
         let mut table = table(vec![a(1), b(1)]);
         let actions = table.apply(update);
-        assert_eq!(actions[0], ends);
-        assert_eq!(refusal(&actions[1..]).0, Why::DedicatedNotHere);
-        assert_eq!(table.ended(&Key::of(&a(1))), [Action::Forget(Key::of(&a(1)).pod)]);
-        let heir = order("c", 1, "10.0.0.1", 3, proto::State::Ready);
-        assert_eq!(table.apply(upsert(heir.clone())), [Action::Start(heir)], "nobody holds it");
+        assert_eq!(actions[0], close);
+        assert_eq!(expect_rejection(&actions[1..]).0, PhaseReason::DedicatedNotHere);
+        assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
+        let successor = make_spec("c", 1, "10.0.0.1", 3, proto::State::Ready);
+        assert_eq!(table.apply(upsert(successor.clone())), [Action::Start(successor)], "nobody holds it");
     }
-    let mut never_here = Table::default();
-    assert_eq!(refusal(&never_here.apply(Update::Upsert(Box::new(elsewhere())))).0, Why::DedicatedNotHere);
+    let mut empty = AssignmentTable::default();
+    assert_eq!(expect_rejection(&empty.apply(Update::Upsert(Box::new(reassigned())))).0, PhaseReason::DedicatedNotHere);
 }
 
 #[test]
-fn two_owners_in_one_snapshot_refuse_the_later() {
-    let mut table = Table::default();
-    let rival = order("c", 1, "10.0.0.1", 9, proto::State::Ready);
-    let actions = table.apply(snapshot(1, vec![a(1), rival.clone(), b(1)]));
+fn rejects_later_conflict_in_snapshot() {
+    let mut table = AssignmentTable::default();
+    let conflicting = make_spec("c", 1, "10.0.0.1", 9, proto::State::Ready);
+    let actions = table.apply(snapshot(1, vec![a(1), conflicting.clone(), b(1)]));
     assert_eq!(actions[0], Action::Start(a(1)));
-    assert_eq!(refusal(&actions[1..2]).0, Why::IpInUse);
+    assert_eq!(expect_rejection(&actions[1..2]).0, PhaseReason::IpInUse);
     assert_eq!(actions[2], Action::Start(b(1)));
     // Whoever was first stays first, whatever the order of the next snapshot.
-    assert_eq!(refusal(&table.apply(snapshot(1, vec![rival, b(1), a(1)]))).0, Why::IpInUse);
+    assert_eq!(expect_rejection(&table.apply(snapshot(1, vec![conflicting, b(1), a(1)]))).0, PhaseReason::IpInUse);
 }
 
 #[test]
-fn a_refused_owner_that_is_removed_never_starts() {
+fn never_starts_removed_parked_spec() {
     let mut table = table(vec![a(1)]);
-    let second = order("b", 1, "10.0.0.1", 4, proto::State::Ready);
+    let second = make_spec("b", 1, "10.0.0.1", 4, proto::State::Ready);
     table.apply(upsert(second.clone()));
-    assert!(is_drained(&table.apply(Update::Remove(Key::of(&second)))[0], "b", 1));
-    table.apply(Update::Remove(Key::of(&a(1))));
-    assert_eq!(table.ended(&Key::of(&a(1))), [Action::Forget(Key::of(&a(1)).pod)]);
+    assert!(is_drained(&table.apply(Update::Remove(EndpointKey::from_spec(&second)))[0], "b", 1));
+    table.apply(Update::Remove(EndpointKey::from_spec(&a(1))));
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
 }
 
 #[test]
-fn what_a_generation_is_cannot_change_in_place() {
+fn rejects_immutable_field_changes() {
     let mut table = table(vec![a(1)]);
     let mut moved = a(1);
     moved.ip = "10.0.0.77".parse().expect("valid");
-    assert_eq!(refusal(&table.apply(upsert(moved))).0, Why::ChangedInPlace);
+    assert_eq!(expect_rejection(&table.apply(upsert(moved))).0, PhaseReason::ImmutableField);
     let mut renamed = a(1);
     renamed.workload.id = "y".parse().expect("valid");
-    assert_eq!(refusal(&table.apply(upsert(renamed))).0, Why::ChangedInPlace);
-    let mut somebody_else = a(1);
-    somebody_else.workload.spiffe_id = "spiffe://dev.invalid/t/t/w/y".parse().expect("valid");
-    assert_eq!(refusal(&table.apply(upsert(somebody_else))).0, Why::ChangedInPlace);
-    let other_guest = order("a", 1, "10.0.0.1", 33, proto::State::Ready);
-    assert_eq!(refusal(&table.apply(upsert(other_guest))).0, Why::ChangedInPlace);
-    let back = order("a", 1, "10.0.0.1", 3, proto::State::Pending);
-    assert_eq!(refusal(&table.apply(upsert(back))).0, Why::StateGoesBack);
+    assert_eq!(expect_rejection(&table.apply(upsert(renamed))).0, PhaseReason::ImmutableField);
+    let mut other_identity = a(1);
+    other_identity.workload.spiffe_id = "spiffe://dev.invalid/t/t/w/y".parse().expect("valid");
+    assert_eq!(expect_rejection(&table.apply(upsert(other_identity))).0, PhaseReason::ImmutableField);
+    let other_guest = make_spec("a", 1, "10.0.0.1", 33, proto::State::Ready);
+    assert_eq!(expect_rejection(&table.apply(upsert(other_guest))).0, PhaseReason::ImmutableField);
+    let reverted = make_spec("a", 1, "10.0.0.1", 3, proto::State::Pending);
+    assert_eq!(expect_rejection(&table.apply(upsert(reverted))).0, PhaseReason::InvalidTransition);
 }
 
 #[test]
-fn a_pending_generation_may_change_its_guest_but_not_to_anothers() {
-    let pending = |cid| order("a", 1, "10.0.0.1", cid, proto::State::Pending);
+fn allows_free_cid_while_pending() {
+    let pending = |cid| make_spec("a", 1, "10.0.0.1", cid, proto::State::Pending);
     let mut table = table(vec![pending(3), b(1)]);
-    assert_eq!(refusal(&table.apply(upsert(pending(4)))).0, Why::CidInUse);
+    assert_eq!(expect_rejection(&table.apply(upsert(pending(4)))).0, PhaseReason::CidInUse);
     assert_eq!(table.apply(upsert(pending(33))), [Action::Update(pending(33))]);
-    let ready = order("a", 1, "10.0.0.1", 33, proto::State::Ready);
+    let ready = make_spec("a", 1, "10.0.0.1", 33, proto::State::Ready);
     assert_eq!(table.apply(upsert(ready.clone())), [Action::Update(ready)]);
 }
 
 #[test]
-fn a_draining_generation_does_not_come_back() {
+fn rejects_ready_after_draining() {
     let mut table = table(vec![a(1)]);
-    table.apply(upsert(order("a", 1, "10.0.0.1", 3, proto::State::Draining)));
-    assert_eq!(refusal(&table.apply(upsert(a(1)))).0, Why::DrainingAlready);
-    let again = table.apply(upsert(order("a", 1, "10.0.0.1", 3, proto::State::Draining)));
-    assert_eq!(again, [Action::Repeat(Key::of(&a(1)))]);
+    table.apply(upsert(make_spec("a", 1, "10.0.0.1", 3, proto::State::Draining)));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(1)))).0, PhaseReason::DrainingAlready);
+    let repeated = table.apply(upsert(make_spec("a", 1, "10.0.0.1", 3, proto::State::Draining)));
+    assert_eq!(repeated, [Action::Resend(EndpointKey::from_spec(&a(1)))]);
 }
 
 #[test]
-fn a_snapshot_that_lacks_an_endpoint_closes_it_and_leaves_the_others() {
+fn closes_endpoint_missing_from_snapshot() {
     let mut table = table(vec![a(1), b(1)]);
-    assert_eq!(table.apply(snapshot(1, vec![a(1)])), [Action::Close(Key::of(&b(1)), Why::Ordered)]);
-    assert_eq!(table.ended(&Key::of(&b(1))), [Action::Forget(Key::of(&b(1)).pod)]);
+    assert_eq!(table.apply(snapshot(1, vec![a(1)])), [Action::Close(EndpointKey::from_spec(&b(1)), PhaseReason::Requested)]);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&b(1))), [Action::Forget(EndpointKey::from_spec(&b(1)).pod)]);
 }
 
 #[test]
-fn a_row_that_is_refused_does_not_drain_the_endpoint_it_means() {
+fn rejected_row_keeps_endpoint() {
     let mut table = table(vec![a(1)]);
-    let broken = Rejection { pod: "a".into(), generation: 1, why: Why::BadIp, message: String::from("not an address") };
+    let broken = Rejection { pod: "a".into(), generation: 1, reason: PhaseReason::BadIp, message: String::from("not an address") };
     let actions = table.apply(Update::Snapshot { epoch: 1, rows: vec![Err(broken)] });
-    assert_eq!(refusal(&actions).0, Why::BadIp);
+    assert_eq!(expect_rejection(&actions).0, PhaseReason::BadIp);
 }
 
 #[test]
-fn a_snapshot_of_an_older_state_is_refused_one_by_one_unless_its_epoch_is_newer() {
+fn newer_epoch_resets_generations() {
     let mut table = table(vec![a(7)]);
-    assert_eq!(refusal(&table.apply(snapshot(1, vec![a(3)]))).0, Why::OlderGeneration);
-    assert_eq!(table.apply(snapshot(2, vec![a(3)])), [Action::Close(Key::of(&a(7)), Why::Superseded)]);
-    assert_eq!(table.ended(&Key::of(&a(7))), [Action::Start(a(3))]);
-    assert_eq!(refusal(&table.apply(snapshot(2, vec![a(2)]))).0, Why::OlderGeneration);
+    assert_eq!(expect_rejection(&table.apply(snapshot(1, vec![a(3)]))).0, PhaseReason::OlderGeneration);
+    assert_eq!(table.apply(snapshot(2, vec![a(3)])), [Action::Close(EndpointKey::from_spec(&a(7)), PhaseReason::Superseded)]);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(7))), [Action::Start(a(3))]);
+    assert_eq!(expect_rejection(&table.apply(snapshot(2, vec![a(2)]))).0, PhaseReason::OlderGeneration);
 }
 
 #[test]
-fn a_remove_is_answered_with_drained_however_often_it_comes() {
+fn remove_is_idempotent() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(1)))), [Action::Close(Key::of(&a(1)), Why::Ordered)]);
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(1)))), []);
-    assert_eq!(table.ended(&Key::of(&a(1))), [Action::Forget(Key::of(&a(1)).pod)]);
-    assert!(is_drained(&table.apply(Update::Remove(Key::of(&a(1))))[0], "a", 1));
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), []);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
+    assert!(is_drained(&table.apply(Update::Remove(EndpointKey::from_spec(&a(1))))[0], "a", 1));
 }
 
 #[test]
-fn only_draining_waits_and_a_remove_ends_that_as_well() {
+fn remove_aborts_drain() {
     let mut table = table(vec![a(1)]);
-    let draining = order("a", 1, "10.0.0.1", 3, proto::State::Draining);
-    assert_eq!(table.apply(upsert(draining))[1..], [Action::Drain(Key::of(&a(1)), Why::Ordered)]);
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(1)))), [Action::Close(Key::of(&a(1)), Why::Ordered)]);
-    assert_eq!(table.ended(&Key::of(&a(1))), [Action::Forget(Key::of(&a(1)).pod)]);
+    let draining = make_spec("a", 1, "10.0.0.1", 3, proto::State::Draining);
+    assert_eq!(table.apply(upsert(draining))[1..], [Action::Drain(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(1)))), [Action::Close(EndpointKey::from_spec(&a(1)), PhaseReason::Requested)]);
+    assert_eq!(table.on_task_exit(&EndpointKey::from_spec(&a(1))), [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
 }
 
 #[test]
-fn a_newer_generation_that_is_removed_before_it_began_is_drained_when_the_old_one_has_ended() {
+fn defers_drained_for_removed_successor() {
     let mut table = table(vec![a(1)]);
     table.apply(upsert(a(2)));
-    assert_eq!(table.apply(Update::Remove(Key::of(&a(2)))), [], "the old one still holds the address");
-    let actions = table.ended(&Key::of(&a(1)));
+    assert_eq!(table.apply(Update::Remove(EndpointKey::from_spec(&a(2)))), [], "the old one still holds the address");
+    let actions = table.on_task_exit(&EndpointKey::from_spec(&a(1)));
     assert!(is_drained(&actions[0], "a", 2));
-    assert_eq!(actions[1..], [Action::Forget(Key::of(&a(1)).pod)]);
+    assert_eq!(actions[1..], [Action::Forget(EndpointKey::from_spec(&a(1)).pod)]);
 }
 
 #[test]
-fn an_endpoint_that_was_never_served_here_has_nothing_to_drain() {
-    let mut table = Table::default();
-    let actions = table.apply(snapshot(1, vec![order("a", 1, "10.0.0.1", 3, proto::State::Draining)]));
+fn never_starts_draining_endpoint() {
+    let mut table = AssignmentTable::default();
+    let actions = table.apply(snapshot(1, vec![make_spec("a", 1, "10.0.0.1", 3, proto::State::Draining)]));
     assert!(actions.iter().any(|action| is_drained(action, "a", 1)), "{actions:?}");
     assert!(!actions.iter().any(|action| matches!(action, Action::Start(_))));
 }
 
 #[test]
-fn a_lost_guest_serves_again_only_in_a_newer_generation() {
+fn lost_guest_requires_newer_generation() {
     let mut table = table(vec![a(1)]);
-    assert_eq!(table.presence_lost(&Key::of(&a(0))), [], "an older guest's end means nothing");
-    assert_eq!(table.presence_lost(&Key::of(&a(1))), [Action::Suspend(Key::of(&a(1)))]);
-    assert_eq!(table.presence_lost(&Key::of(&a(1))), []);
-    table.apply(Update::Remove(Key::of(&a(1))));
-    table.ended(&Key::of(&a(1)));
-    assert_eq!(refusal(&table.apply(upsert(a(1)))).0, Why::PresenceLost);
+    assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(0))), [], "an older guest's end means nothing");
+    assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(1))), [Action::Suspend(EndpointKey::from_spec(&a(1)))]);
+    assert_eq!(table.presence_lost(&EndpointKey::from_spec(&a(1))), []);
+    table.apply(Update::Remove(EndpointKey::from_spec(&a(1))));
+    table.on_task_exit(&EndpointKey::from_spec(&a(1)));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(1)))).0, PhaseReason::PresenceLost);
     assert_eq!(table.apply(upsert(a(2))), [Action::Start(a(2))]);
 }
 
 #[test]
-fn shutting_down_drains_everything() {
+fn drains_all_on_shutdown() {
     let mut table = table(vec![a(1), b(1)]);
     assert_eq!(table.drain_all().len(), 2);
     assert_eq!(table.drain_all().len(), 0);
 }
 
 #[test]
-fn a_generation_that_was_removed_before_it_began_keeps_older_ones_away_too() {
+fn removed_successor_blocks_older() {
     let mut table = table(vec![a(1)]);
     table.apply(upsert(a(3)));
-    table.apply(Update::Remove(Key::of(&a(3))));
-    assert_eq!(refusal(&table.apply(upsert(a(2)))).0, Why::OlderGeneration, "while the first one ends");
-    table.ended(&Key::of(&a(1)));
-    assert_eq!(refusal(&table.apply(upsert(a(1)))).0, Why::OlderGeneration);
+    table.apply(Update::Remove(EndpointKey::from_spec(&a(3))));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(2)))).0, PhaseReason::OlderGeneration, "while the first one ends");
+    table.on_task_exit(&EndpointKey::from_spec(&a(1)));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(1)))).0, PhaseReason::OlderGeneration);
     assert_eq!(table.apply(upsert(a(3))), [Action::Start(a(3))]);
 }
 
 #[test]
-fn a_generation_that_drains_before_it_was_seen_keeps_older_ones_away_too() {
-    let mut table = Table::default();
-    table.apply(upsert(order("a", 3, "10.0.0.1", 3, proto::State::Draining)));
-    assert_eq!(refusal(&table.apply(upsert(a(2)))).0, Why::OlderGeneration);
+fn unseen_draining_generation_blocks_older() {
+    let mut table = AssignmentTable::default();
+    table.apply(upsert(make_spec("a", 3, "10.0.0.1", 3, proto::State::Draining)));
+    assert_eq!(expect_rejection(&table.apply(upsert(a(2)))).0, PhaseReason::OlderGeneration);
 }
 
 #[test]
-fn who_waits_for_an_address_starts_as_soon_as_its_owner_has_another() {
-    let pending = |cid| order("a", 1, "10.0.0.1", cid, proto::State::Pending);
+fn starts_parked_spec_when_cid_is_freed() {
+    let pending = |cid| make_spec("a", 1, "10.0.0.1", cid, proto::State::Pending);
     let mut table = table(vec![pending(3)]);
-    let taker = order("c", 1, "10.0.0.3", 3, proto::State::Ready);
-    assert_eq!(refusal(&table.apply(upsert(taker.clone()))).0, Why::CidInUse);
-    assert_eq!(table.apply(upsert(pending(33))), [Action::Update(pending(33)), Action::Start(taker)]);
+    let contender = make_spec("c", 1, "10.0.0.3", 3, proto::State::Ready);
+    assert_eq!(expect_rejection(&table.apply(upsert(contender.clone()))).0, PhaseReason::CidInUse);
+    assert_eq!(table.apply(upsert(pending(33))), [Action::Update(pending(33)), Action::Start(contender)]);
 }

@@ -17,53 +17,53 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use nova_proto::trust;
 
-use super::{PodCa, PodCas};
+use super::{PodCa, PodCaIssuer};
 use crate::identity::IdentityError;
 
 /// CAs that an endpoint has at most. One more takes the place of the newest, which the fewest programs have read; their calls fail
 /// from then on, so there is room for many.
-const MOST: usize = 64;
+const MAX_CAS: usize = 64;
 
 /// The CAs of one endpoint; none until the guest asks what to trust.
 #[derive(Default)]
 pub struct PodCaCell {
-    held: ArcSwap<Vec<Entry>>,
+    entries: ArcSwap<Vec<CaEntry>>,
     /// Locked while `held` is changed.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
 }
 
 #[derive(Clone)]
-struct Entry {
+struct CaEntry {
     ca: Arc<PodCa>,
     installed: bool,
 }
 
 /// How the CAs that sign for an endpoint end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum CaExpiry {
     /// All CAs that the guest has confirmed have ended.
-    Over,
+    Expired,
     /// The CA ends soon, and the guest has no other.
-    Last {
+    NoSuccessor {
         /// Its end.
-        ends: SystemTime,
+        expires_at: SystemTime,
     },
     /// The CA ends soon, and the guest has the next one: programs that have started since then trust both.
-    Followed {
+    HasSuccessor {
         /// Its end.
-        ends: SystemTime,
+        expires_at: SystemTime,
         /// When the next one was made.
-        by: SystemTime,
+        successor_created_at: SystemTime,
     },
 }
 
 /// What a guest is told to trust.
-pub struct Told {
+pub struct TrustSnapshot {
     pem: String,
     cas: Vec<Arc<PodCa>>,
 }
 
-impl Told {
+impl TrustSnapshot {
     /// The certificates as PEM; empty when nothing is intercepted. Public material.
     #[must_use]
     pub fn pem(&self) -> &str {
@@ -75,22 +75,22 @@ impl PodCaCell {
     /// The CA that signs for `host`: the oldest one that covers it and that the guest has.
     #[must_use]
     pub fn signer(&self, host: &str, now: SystemTime) -> Option<Arc<PodCa>> {
-        let held = self.held.load();
-        let can = |held: &&Entry| held.installed && held.ca.covers(host) && !held.ca.is_over(now);
-        let fresh = held.iter().filter(can).find(|held| !held.ca.is_spent(now));
-        fresh.or_else(|| held.iter().rfind(can)).map(|held| Arc::clone(&held.ca))
+        let entries = self.entries.load();
+        let is_eligible = |entry: &&CaEntry| entry.installed && entry.ca.covers(host) && !entry.ca.is_invalid_at(now);
+        let fresh = entries.iter().filter(is_eligible).find(|entry| !entry.ca.should_hand_over(now));
+        fresh.or_else(|| entries.iter().rfind(is_eligible)).map(|entry| Arc::clone(&entry.ca))
     }
 
     /// Whether any CA that is not over covers `host`, also one that the guest has not confirmed.
     #[must_use]
     pub fn may_cover(&self, host: &str, now: SystemTime) -> bool {
-        self.held.load().iter().any(|held| held.ca.covers(host) && !held.ca.is_over(now))
+        self.entries.load().iter().any(|entry| entry.ca.covers(host) && !entry.ca.is_invalid_at(now))
     }
 
     /// Whether the intermediate that is in force has signed the newest CA.
     #[must_use]
-    pub fn is_of_now(&self, pod_cas: &PodCas) -> bool {
-        newest(&self.held.load()).is_some_and(|held| held.ca.version == pod_cas.version())
+    pub fn uses_current_intermediate(&self, issuer: &PodCaIssuer) -> bool {
+        newest(&self.entries.load()).is_some_and(|entry| entry.ca.version == issuer.version())
     }
 
     /// Makes the next CA of `workload` if it is time: there is none, the newest does not cover `names`, half of its
@@ -100,32 +100,32 @@ impl PodCaCell {
     /// As [`PodCas::make`]; nothing changes then.
     pub fn renew(
         &self,
-        pod_cas: &PodCas,
+        issuer: &PodCaIssuer,
         workload: &str,
         names: &BTreeSet<String>,
         now: SystemTime,
     ) -> Result<(), IdentityError> {
-        let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.held.load_full();
-        let mut held: Vec<Entry> = before.iter().filter(|held| !held.ca.is_over(now)).cloned().collect();
-        let is_good = |held: &Entry| {
-            held.ca.covers_all(names) && now < held.ca.renew_after() && held.ca.version == pod_cas.version()
+        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = self.entries.load_full();
+        let mut retained: Vec<CaEntry> = previous.iter().filter(|retained| !retained.ca.is_invalid_at(now)).cloned().collect();
+        let is_current = |entry: &CaEntry| {
+            entry.ca.covers_all(names) && now < entry.ca.renew_after() && entry.ca.version == issuer.version()
         };
-        let is_due = !names.is_empty() && !newest(&held).is_some_and(is_good);
+        let is_due = !names.is_empty() && !newest(&retained).is_some_and(is_current);
         if is_due {
-            add(&mut held, pod_cas.make(workload, names, now)?);
+            insert(&mut retained, issuer.create_ca(workload, names, now)?);
         }
-        if is_due || held.len() < before.len() {
-            self.held.store(Arc::new(held));
+        if is_due || retained.len() < previous.len() {
+            self.entries.store(Arc::new(retained));
         }
         Ok(())
     }
 
     /// What the guest shall trust now.
     #[must_use]
-    pub fn told(&self, now: SystemTime) -> Told {
+    pub fn snapshot(&self, now: SystemTime) -> TrustSnapshot {
         let cas: Vec<_> =
-            self.held.load().iter().map(|held| Arc::clone(&held.ca)).filter(|ca| !ca.is_over(now)).collect();
+            self.entries.load().iter().map(|entry| Arc::clone(&entry.ca)).filter(|ca| !ca.is_invalid_at(now)).collect();
         let mut pems: Vec<String> = Vec::new();
         for ca in &cas {
             let pem = ca.trust_pem();
@@ -133,62 +133,62 @@ impl PodCaCell {
                 pems.push(pem);
             }
         }
-        Told { pem: pems.concat(), cas }
+        TrustSnapshot { pem: pems.concat(), cas }
     }
 
     /// Notes that the guest has installed what it was told.
-    pub fn confirm(&self, told: &Told) {
-        let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut held = Vec::clone(&self.held.load());
-        for held in &mut held {
+    pub fn confirm(&self, snapshot: &TrustSnapshot) {
+        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = Vec::clone(&self.entries.load());
+        for entry in &mut entries {
             // Not the CA itself: another one may have taken its place below the same root meanwhile.
-            held.installed |= told.cas.iter().any(|ca| ca.trust == held.ca.trust);
+            entry.installed |= snapshot.cas.iter().any(|ca| ca.trust_anchor == entry.ca.trust_anchor);
         }
-        self.held.store(Arc::new(held));
+        self.entries.store(Arc::new(entries));
     }
 
     /// When something is to be done: the next CA made, or one that is over forgotten.
     #[must_use]
     pub fn next_change(&self) -> Option<SystemTime> {
-        let held = self.held.load();
-        let renew = newest(&held).map(|held| held.ca.renew_after());
-        held.iter().map(|held| held.ca.not_after()).chain(renew).min()
+        let entries = self.entries.load();
+        let renew_at = newest(&entries).map(|entry| entry.ca.renew_after());
+        entries.iter().map(|entry| entry.ca.not_after()).chain(renew_at).min()
     }
 
     /// How the CAs end, if one ends soon or all have ended.
     #[must_use]
-    pub fn ending(&self, now: SystemTime) -> Option<Ending> {
-        let held = self.held.load();
-        let mut installed = held.iter().filter(|held| held.installed && !held.ca.is_over(now)).map(|held| &held.ca);
-        let Some(oldest) = installed.next() else { return (!held.is_empty()).then_some(Ending::Over) };
-        let ends = oldest.ends_soon(now).then(|| oldest.not_after())?;
-        Some(installed.next().map_or(Ending::Last { ends }, |next| Ending::Followed { ends, by: next.made() }))
+    pub fn expiry(&self, now: SystemTime) -> Option<CaExpiry> {
+        let entries = self.entries.load();
+        let mut installed = entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
+        let Some(oldest) = installed.next() else { return (!entries.is_empty()).then_some(CaExpiry::Expired) };
+        let expires_at = oldest.expires_soon(now).then(|| oldest.not_after())?;
+        Some(installed.next().map_or(CaExpiry::NoSuccessor { expires_at }, |next| CaExpiry::HasSuccessor { expires_at, successor_created_at: next.created_at() }))
     }
 
     /// Takes the CAs away, and their keys with them once no handshake holds them.
     pub fn clear(&self) {
-        let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.held.store(Arc::default());
+        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.entries.store(Arc::default());
     }
 }
 
 /// The CA that was made last: below an older root, if that has come back.
-fn newest(held: &[Entry]) -> Option<&Entry> {
-    held.iter().max_by_key(|held| held.ca.version)
+fn newest(entries: &[CaEntry]) -> Option<&CaEntry> {
+    entries.iter().max_by_key(|entry| entry.ca.version)
 }
 
 /// Puts a CA into the place of the one below the same root, or behind all others.
-fn add(held: &mut Vec<Entry>, ca: PodCa) {
-    if let Some(same) = held.iter_mut().find(|held| held.ca.trust == ca.trust) {
-        same.ca = Arc::new(ca);
+fn insert(entries: &mut Vec<CaEntry>, ca: PodCa) {
+    if let Some(existing) = entries.iter_mut().find(|entry| entry.ca.trust_anchor == ca.trust_anchor) {
+        existing.ca = Arc::new(ca);
         return;
     }
-    let length = |held: &[Entry]| held.iter().map(|held| held.ca.trust_pem().len()).sum::<usize>();
-    while held.len() >= MOST || held.len() > 1 && length(held) + ca.trust_pem().len() > trust::MAX {
-        held.pop();
+    let pem_len = |stored: &[CaEntry]| stored.iter().map(|stored| stored.ca.trust_pem().len()).sum::<usize>();
+    while entries.len() >= MAX_CAS || entries.len() > 1 && pem_len(entries) + ca.trust_pem().len() > trust::MAX_PEM_LEN {
+        entries.pop();
     }
-    let installed = held.is_empty();
-    held.push(Entry { ca: Arc::new(ca), installed });
+    let installed = entries.is_empty();
+    entries.push(CaEntry { ca: Arc::new(ca), installed });
 }
 
 #[cfg(test)]

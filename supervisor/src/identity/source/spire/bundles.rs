@@ -15,48 +15,48 @@ use tonic::{Status, Streaming};
 use x509_parser::asn1_rs::{FromDer, Sequence};
 
 use super::SpireConfig;
-use super::agent::{Agent, explain, next};
-use crate::identity::{Federated, IdentityError, RootSet, TrustBundles, TrustDomain};
+use super::agent::{AgentClient, describe_status, next_message};
+use crate::identity::{FederatedBundle, IdentityError, RootSet, TrustBundles, TrustDomain};
 
 /// Everything that is known of trust domains.
-pub(super) struct Bundles {
-    own: TrustDomain,
-    begun: Instant,
-    known: Mutex<Known>,
-    trusted: watch::Sender<Arc<TrustBundles>>,
+pub(super) struct BundleStore {
+    local_domain: TrustDomain,
+    created_at: Instant,
+    state: Mutex<BundleState>,
+    trust_bundles: watch::Sender<Arc<TrustBundles>>,
     token_keys: watch::Sender<Arc<[u8]>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct BundleState {
     /// Roots by trust domain, as the agent said last.
     roots: BTreeMap<String, Arc<RootSet>>,
     /// With which domains each followed SVID is federated, by a number for each follower.
     federated: BTreeMap<u64, BTreeSet<String>>,
-    followers: u64,
+    last_registration_id: u64,
     /// When the agent last said what is trusted.
-    heard: Option<Instant>,
+    last_update: Option<Instant>,
     /// Why it says nothing now.
-    silent: Option<String>,
+    agent_error: Option<String>,
     /// Bundles that cannot be used.
-    refused: Vec<String>,
+    bundle_warnings: Vec<String>,
 }
 
 /// The domains that one SVID is federated with. They are forgotten with it.
-pub(super) struct Federation {
-    bundles: Arc<Bundles>,
-    number: u64,
+pub(super) struct FederationGuard {
+    bundles: Arc<BundleStore>,
+    id: u64,
 }
 
-impl Bundles {
-    pub(super) fn new(own: TrustDomain) -> Self {
-        let trusted = watch::Sender::new(Arc::new(TrustBundles::new(own.clone(), Arc::default())));
+impl BundleStore {
+    pub(super) fn new(local_domain: TrustDomain) -> Self {
+        let trust_bundles = watch::Sender::new(Arc::new(TrustBundles::new(local_domain.clone(), Arc::default())));
         let token_keys = watch::Sender::new(Arc::default());
-        Self { own, begun: Instant::now(), known: Mutex::default(), trusted, token_keys }
+        Self { local_domain, created_at: Instant::now(), state: Mutex::default(), trust_bundles, token_keys }
     }
 
-    pub(super) fn trusted(&self) -> watch::Receiver<Arc<TrustBundles>> {
-        self.trusted.subscribe()
+    pub(super) fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>> {
+        self.trust_bundles.subscribe()
     }
 
     pub(super) fn token_keys(&self) -> watch::Receiver<Arc<[u8]>> {
@@ -64,185 +64,185 @@ impl Bundles {
     }
 
     pub(super) fn age(&self) -> Duration {
-        self.known().heard.unwrap_or(self.begun).elapsed()
+        self.lock_state().last_update.unwrap_or(self.created_at).elapsed()
     }
 
-    pub(super) fn problem(&self) -> Option<String> {
-        let known = self.known();
-        let waiting = || "SPIRE's agent has not said yet whom to trust".to_owned();
-        self.trusted.borrow().own().is_empty().then(|| known.silent.clone().unwrap_or_else(waiting))
+    pub(super) fn readiness_error(&self) -> Option<String> {
+        let state = self.lock_state();
+        let no_update_yet = || "SPIRE's agent has not said yet whom to trust".to_owned();
+        self.trust_bundles.borrow().local_roots().is_empty().then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
-        let known = self.known();
+        let state = self.lock_state();
         // Without any roots it is a problem, not a warning.
-        let silent = known.silent.iter().filter(|_| known.heard.is_some());
-        let stays = |problem: &String| format!("{problem}; what it said before stays in force until it ends");
-        silent.map(stays).chain(known.refused.iter().cloned()).collect()
+        let agent_error = state.agent_error.iter().filter(|_| state.last_update.is_some());
+        let with_note = |error: &String| format!("{error}; what it said before stays in force until it ends");
+        agent_error.map(with_note).chain(state.bundle_warnings.iter().cloned()).collect()
     }
 
     /// For the SVID of one more endpoint.
-    pub(super) fn federation(self: &Arc<Self>) -> Federation {
-        let mut known = self.known();
-        known.followers += 1;
-        Federation { bundles: Arc::clone(self), number: known.followers }
+    pub(super) fn register_federation(self: &Arc<Self>) -> FederationGuard {
+        let mut state = self.lock_state();
+        state.last_registration_id += 1;
+        FederationGuard { bundles: Arc::clone(self), id: state.last_registration_id }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, BundleState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the roots of all trust domains. An unusable certificate is skipped: keeping the previous bundle instead
     /// would keep trusting the roots that this one withdraws.
-    fn take(&self, message: BTreeMap<String, Vec<u8>>) {
-        let mut known = self.known();
-        let (mut roots, mut refused) = (BTreeMap::new(), Vec::new());
+    fn update(&self, message: BTreeMap<String, Vec<u8>>) {
+        let mut state = self.lock_state();
+        let (mut roots, mut bundle_warnings) = (BTreeMap::new(), Vec::new());
         for (domain, der) in message {
-            let (set, problem) = read(&domain, &der);
-            refused.extend(problem.map(|problem| {
-                format!("part of the bundle of {domain} from SPIRE's agent is not used: {problem}; correct that bundle")
+            let (set, error) = parse_roots(&domain, &der);
+            bundle_warnings.extend(error.map(|error| {
+                format!("part of the bundle of {domain} from SPIRE's agent is not used: {error}; correct that bundle")
             }));
             roots.extend(set.map(|set| (domain, Arc::new(set))));
         }
         // No agent is without the bundle of its own domain: such a message must not end every connection.
-        if !roots.contains_key(self.own.as_str()) {
-            refused.push(format!(
+        if !roots.contains_key(self.local_domain.as_str()) {
+            bundle_warnings.push(format!(
                 "SPIRE's agent has no bundle of {}; set [identity] trust_domain to the agent's",
-                self.own
+                self.local_domain
             ));
-            roots.extend(known.roots.remove_entry(self.own.as_str()));
+            roots.extend(state.roots.remove_entry(self.local_domain.as_str()));
         }
-        (known.roots, known.refused) = (roots, refused);
-        known.heard = Some(Instant::now());
-        if known.silent.take().is_some() {
+        (state.roots, state.bundle_warnings) = (roots, bundle_warnings);
+        state.last_update = Some(Instant::now());
+        if state.agent_error.take().is_some() {
             tracing::info!("SPIRE's agent answers again");
         }
-        self.publish(&known);
+        self.publish(&state);
     }
 
-    fn publish(&self, known: &Known) {
-        let own = known.roots.get(self.own.as_str()).cloned().unwrap_or_default();
-        let wanted: BTreeSet<&String> =
-            known.federated.values().flatten().filter(|domain| *domain != self.own.as_str()).collect();
-        let federated = wanted.into_iter().filter_map(|domain| {
-            let roots = Arc::clone(known.roots.get(domain)?);
-            Some((domain.clone(), Federated { name: Federated::usual_name(domain), roots }))
+    fn publish(&self, state: &BundleState) {
+        let local_roots = state.roots.get(self.local_domain.as_str()).cloned().unwrap_or_default();
+        let domains: BTreeSet<&String> =
+            state.federated.values().flatten().filter(|domain| *domain != self.local_domain.as_str()).collect();
+        let federated = domains.into_iter().filter_map(|domain| {
+            let roots = Arc::clone(state.roots.get(domain)?);
+            Some((domain.clone(), FederatedBundle { name: FederatedBundle::default_name(domain), roots }))
         });
-        let now = TrustBundles::new(self.own.clone(), own).with_federated(federated.collect());
-        self.trusted.send_if_modified(|before| {
-            let is_news = !now.same_as(before);
-            if is_news {
-                *before = Arc::new(now);
+        let current = TrustBundles::new(self.local_domain.clone(), local_roots).with_federated(federated.collect());
+        self.trust_bundles.send_if_modified(|previous| {
+            let changed = !current.same_as(previous);
+            if changed {
+                *previous = Arc::new(current);
             }
-            is_news
+            changed
         });
     }
 }
 
-impl Federation {
+impl FederationGuard {
     /// Takes over what a message about the SVID says: `spiffe://` and a domain each.
     pub(super) fn set(&self, domains: &[String]) {
-        let mut known = self.bundles.known();
-        let domains: BTreeSet<String> = domains.iter().map(|domain| name(domain).to_owned()).collect();
-        if known.federated.get(&self.number) != Some(&domains) {
-            known.federated.insert(self.number, domains);
-            self.bundles.publish(&known);
+        let mut state = self.bundles.lock_state();
+        let domains: BTreeSet<String> = domains.iter().map(|domain| strip_scheme(domain).to_owned()).collect();
+        if state.federated.get(&self.id) != Some(&domains) {
+            state.federated.insert(self.id, domains);
+            self.bundles.publish(&state);
         }
     }
 }
 
-impl Drop for Federation {
+impl Drop for FederationGuard {
     fn drop(&mut self) {
-        let mut known = self.bundles.known();
-        if known.federated.remove(&self.number).is_some_and(|domains| !domains.is_empty()) {
-            self.bundles.publish(&known);
+        let mut state = self.bundles.lock_state();
+        if state.federated.remove(&self.id).is_some_and(|domains| !domains.is_empty()) {
+            self.bundles.publish(&state);
         }
     }
 }
 
 /// Follows the roots of all trust domains, for ever.
-pub(super) async fn follow_cas(agent: Arc<Agent>, config: Arc<SpireConfig>, bundles: Arc<Bundles>) {
-    let take = |message: super::agent::BundlesOfCas| {
+pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<SpireConfig>, bundles: Arc<BundleStore>) {
+    let on_message = |message: super::agent::BundlesOfCas| {
         bundles
-            .take(message.ca_certificates.into_iter().map(|(domain, der)| (name(&domain).to_owned(), der)).collect());
+            .update(message.ca_certificates.into_iter().map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
     };
-    let failed = |status: &Status| {
-        let problem = explain(status, &config);
-        let mut known = bundles.known();
-        if known.silent.as_ref() != Some(&problem) {
-            tracing::warn!("{problem}");
+    let on_error = |status: &Status| {
+        let error = describe_status(status, &config);
+        let mut state = bundles.lock_state();
+        if state.agent_error.as_ref() != Some(&error) {
+            tracing::warn!("{error}");
         }
-        known.silent = Some(problem);
+        state.agent_error = Some(error);
     };
-    follow(&agent, || agent.x509_bundles(), take, failed).await;
+    watch_stream(&agent, || agent.subscribe_x509_bundles(), on_message, on_error).await;
 }
 
 /// Follows the keys of JWT-SVIDs, for ever. That the agent is away is told by [`follow_cas`].
-pub(super) async fn follow_keys(agent: Arc<Agent>, bundles: Arc<Bundles>) {
-    let take = |mut message: super::agent::BundlesOfKeys| {
-        let own = format!("spiffe://{}", bundles.own);
-        let keys: Arc<[u8]> = message.bundles.remove(&own).unwrap_or_default().into();
+pub(super) async fn watch_jwt_bundles(agent: Arc<AgentClient>, bundles: Arc<BundleStore>) {
+    let on_message = |mut message: super::agent::BundlesOfKeys| {
+        let domain_id = format!("spiffe://{}", bundles.local_domain);
+        let keys: Arc<[u8]> = message.bundles.remove(&domain_id).unwrap_or_default().into();
         // Also when they are the same: who uses them counts the time since they were last heard of.
         bundles.token_keys.send_replace(keys);
     };
-    follow(&agent, || agent.jwt_bundles(), take, |_| {}).await;
+    watch_stream(&agent, || agent.subscribe_jwt_bundles(), on_message, |_| {}).await;
 }
 
 /// Opens a stream of whole messages again and again: after `reopen`, and when it fails.
-async fn follow<T, S: Future<Output = Result<Streaming<T>, Status>>>(
-    agent: &Agent,
+async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
+    agent: &AgentClient,
     open: impl Fn() -> S,
-    take: impl Fn(T),
-    failed: impl Fn(&Status),
+    on_message: impl Fn(T),
+    on_error: impl Fn(&Status),
 ) {
     let mut backoff = agent.backoff();
     loop {
         let stream = async {
             let mut messages = open().await?;
-            take(next(&mut messages).await?);
+            on_message(next_message(&mut messages).await?);
             Ok::<_, Status>(messages)
         };
         // An agent that hangs must not look as if nothing had changed.
-        let opened = tokio::time::timeout(agent.timing.last_retry, stream).await;
-        let ended = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer"))) {
+        let opened = tokio::time::timeout(agent.timing.max_backoff, stream).await;
+        let status = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer"))) {
             Ok(mut messages) => {
-                let rest = async {
+                let updates = async {
                     loop {
-                        match next(&mut messages).await {
-                            Ok(message) => take(message),
+                        match next_message(&mut messages).await {
+                            Ok(message) => on_message(message),
                             Err(status) => break status,
                         }
                     }
                 };
-                match tokio::time::timeout(agent.timing.reopen, rest).await {
+                match tokio::time::timeout(agent.timing.reopen_interval, updates).await {
                     Ok(status) => status,
                     Err(_) => continue,
                 }
             }
             Err(status) => status,
         };
-        failed(&ended);
-        backoff.pause().await;
+        on_error(&status);
+        backoff.wait().await;
     }
 }
 
 /// A trust domain without `spiffe://`.
-fn name(domain: &str) -> &str {
+fn strip_scheme(domain: &str) -> &str {
     domain.strip_prefix("spiffe://").unwrap_or(domain)
 }
 
 /// Returns the usable roots among concatenated certificates, or `None` if there is no certificate, and the first problem.
-fn read(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
-    let (mut usable, mut problem, length) = (Vec::new(), None, der.len());
+fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
+    let (mut usable, mut first_error, length) = (Vec::new(), None, der.len());
     while let Ok((rest, _)) = Sequence::from_der(der) {
         let certificate = CertificateDer::from(der[..der.len() - rest.len()].to_vec());
         match RootSet::from_der(domain, vec![certificate.clone()]) {
             Ok(_) => usable.push(certificate),
-            Err(IdentityError::Root { problem: found, .. }) => drop(problem.get_or_insert(found)),
-            Err(error) => drop(problem.get_or_insert(causes::on_one_line(&error))),
+            Err(IdentityError::Root { reason: reason, .. }) => drop(first_error.get_or_insert(reason)),
+            Err(error) => drop(first_error.get_or_insert(causes::format_error_chain(&error))),
         }
         der = rest;
     }
     let set = (der.len() < length).then(|| RootSet::from_der(domain, usable).unwrap_or_default());
-    (set, problem.or_else(|| (!der.is_empty()).then(|| "it is not a DER certificate".to_owned())))
+    (set, first_error.or_else(|| (!der.is_empty()).then(|| "it is not a DER certificate".to_owned())))
 }

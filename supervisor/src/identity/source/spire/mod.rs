@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::config::value::{Mistake, Parsed, text};
+use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use nova_daemon::config::{Section, value};
 use nova_daemon::secrets;
 use nova_proto::ids::SpiffeId;
@@ -28,10 +28,10 @@ use tokio::task::JoinSet;
 use toml::de::DeValue;
 use zeroize::Zeroizing;
 
-use self::agent::Agent;
-use self::bundles::Bundles;
+use self::agent::AgentClient;
+use self::bundles::BundleStore;
 pub use self::selectors::Template as SelectorTemplate;
-use super::own_domain;
+use super::read_trust_domain;
 use crate::identity::{
     IdentityError, IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys, TrustBundles, TrustDomain,
 };
@@ -55,29 +55,29 @@ pub struct SpireConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct SpireTiming {
     /// First pause after a call that failed.
-    pub first_retry: Duration,
+    pub min_backoff: Duration,
     /// Longest pause.
-    pub last_retry: Duration,
+    pub max_backoff: Duration,
     /// How long an agent may have no SVID for a workload that has one before it is believed: it may have started a moment ago, or be
     /// signing the next one.
-    pub settle: Duration,
+    pub withdrawal_grace: Duration,
     /// How often bundles are asked for anew: a stream goes on naming trust domains that are gone.
-    pub reopen: Duration,
+    pub reopen_interval: Duration,
     /// How long the agent may take for a first answer before the next call begins.
-    pub turn: Duration,
+    pub permit_hold: Duration,
     /// How long it may say nothing at all before it is asked anew. Signing an SVID takes one question to its server.
-    pub silence: Duration,
+    pub response_timeout: Duration,
 }
 
 impl Default for SpireTiming {
     fn default() -> Self {
         Self {
-            first_retry: Duration::from_millis(250),
-            last_retry: Duration::from_secs(15),
-            settle: Duration::from_secs(10),
-            reopen: Duration::from_secs(20),
-            turn: Duration::from_millis(100),
-            silence: Duration::from_secs(60),
+            min_backoff: Duration::from_millis(250),
+            max_backoff: Duration::from_secs(15),
+            withdrawal_grace: Duration::from_secs(10),
+            reopen_interval: Duration::from_secs(20),
+            permit_hold: Duration::from_millis(100),
+            response_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -86,14 +86,14 @@ impl Default for SpireTiming {
 pub struct SpireSource {
     config: Arc<SpireConfig>,
     timing: SpireTiming,
-    bundles: Arc<Bundles>,
+    bundles: Arc<BundleStore>,
     /// Whose SVIDs to follow from now on.
-    wanted: mpsc::UnboundedSender<Wanted>,
-    waiting: Mutex<Option<mpsc::UnboundedReceiver<Wanted>>>,
+    command_tx: mpsc::UnboundedSender<Command>,
+    command_rx: Mutex<Option<mpsc::UnboundedReceiver<Command>>>,
 }
 
 /// Something that the thread of the source is asked to do.
-enum Wanted {
+enum Command {
     Svid(IdentityRequest, watch::Sender<SvidState>),
     Token(String, oneshot::Sender<Result<Zeroizing<String>, String>>),
 }
@@ -101,14 +101,14 @@ enum Wanted {
 impl SpireConfig {
     pub(super) fn read(section: &mut Section<'_>) -> Option<Self> {
         let remedy = "write the agent's admin_socket_path, such as \"/run/spire/agent/private/admin.sock\"";
-        let socket = section.file("socket", remedy).and_then(|path| section.fits_socket("socket", path));
+        let socket = section.file("socket", remedy).and_then(|path| section.check_socket_path("socket", path));
         let agent_uid = section.optional("agent_uid", value::id(0..=u32::MAX - 1)).unwrap_or(0);
-        let trust_domain = own_domain(section);
+        let trust_domain = read_trust_domain(section);
         let mut selectors = section.list("selectors", SelectorTemplate::parse);
         if selectors.is_empty() {
             selectors.push(SelectorTemplate::default());
         }
-        let supervisor_id = section.optional("supervisor_id", spiffe_id);
+        let supervisor_id = section.optional("supervisor_id", parse_spiffe_id);
         Some(Self { socket: socket?, agent_uid, trust_domain: trust_domain?, selectors, supervisor_id })
     }
 }
@@ -119,51 +119,51 @@ impl SpireSource {
     /// # Errors
     /// When the trust domain is none.
     pub fn new(config: SpireConfig, timing: SpireTiming) -> Result<Self, IdentityError> {
-        let (wanted, waiting) = mpsc::unbounded_channel();
-        let bundles = Arc::new(Bundles::new(TrustDomain::new(&config.trust_domain)?));
-        Ok(Self { config: Arc::new(config), timing, bundles, wanted, waiting: Mutex::new(Some(waiting)) })
+        let (command_tx, command_rx) = mpsc::unbounded_channel();
+        let bundles = Arc::new(BundleStore::new(TrustDomain::new(&config.trust_domain)?));
+        Ok(Self { config: Arc::new(config), timing, bundles, command_tx, command_rx: Mutex::new(Some(command_rx)) })
     }
 }
 
 impl IdentitySource for SpireSource {
-    fn subscribe(&self, who: IdentityRequest) -> Subscription {
-        let own = &self.config.trust_domain;
-        if who.spiffe_id.trust_domain() != own {
-            let error = IdentityError::ForeignDomain { asked: who.spiffe_id, own: own.clone() };
+    fn subscribe(&self, request: IdentityRequest) -> Subscription {
+        let local_domain = &self.config.trust_domain;
+        if request.spiffe_id.trust_domain() != local_domain {
+            let error = IdentityError::ForeignDomain { requested: request.spiffe_id, local: local_domain.clone() };
             return watch::Sender::new(SvidState::Pending(error.to_string())).subscribe();
         }
-        let (state, subscription) = watch::channel(SvidState::Asked);
+        let (state, subscription) = watch::channel(SvidState::Requested);
         // Fails only when the source is not followed any more, as at the end of the process.
-        let _ended = self.wanted.send(Wanted::Svid(who, state));
+        let _closed = self.command_tx.send(Command::Svid(request, state));
         subscription
     }
 
     fn trust_bundles(&self) -> watch::Receiver<Arc<TrustBundles>> {
-        self.bundles.trusted()
+        self.bundles.trust_bundles()
     }
 
-    fn follow(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        let follow = async move {
-            let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let Some(waiting) = waiting else { return };
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        let task = async move {
+            let command_rx = self.command_rx.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let Some(command_rx) = command_rx else { return };
             let (config, timing, bundles) = (Arc::clone(&self.config), self.timing, Arc::clone(&self.bundles));
-            let work = move || serve(config, timing, bundles, waiting);
+            let work = move || serve(config, timing, bundles, command_rx);
             if let Err(error) = secrets::run("spire", work).await {
                 tracing::error!(%error, "the identity source has ended: SVIDs are not renewed; restart the supervisor");
             }
         };
-        follow.boxed()
+        task.boxed()
     }
 
     fn warnings(&self) -> Vec<String> {
         self.bundles.warnings()
     }
 
-    fn problem(&self) -> Option<String> {
-        self.bundles.problem()
+    fn readiness_error(&self) -> Option<String> {
+        self.bundles.readiness_error()
     }
 
-    fn age_of_roots(&self) -> Duration {
+    fn roots_age(&self) -> Duration {
         self.bundles.age()
     }
 
@@ -171,47 +171,47 @@ impl IdentitySource for SpireSource {
         Some(TokenKeys::Pushed(self.bundles.token_keys()))
     }
 
-    fn own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
-        let (answer, token) = oneshot::channel();
-        let _ended = self.wanted.send(Wanted::Token(audience.to_owned(), answer));
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, String>> {
+        let (reply_tx, token_rx) = oneshot::channel();
+        let _closed = self.command_tx.send(Command::Token(audience.to_owned(), reply_tx));
         async {
-            token.await.unwrap_or_else(|_| Err("the identity source has ended; restart the supervisor".to_owned()))
+            token_rx.await.unwrap_or_else(|_| Err("the identity source has ended; restart the supervisor".to_owned()))
         }
         .boxed()
     }
 }
 
-fn spiffe_id(value: &DeValue<'_>) -> Parsed<SpiffeId> {
+fn parse_spiffe_id(value: &DeValue<'_>) -> ParseResult<SpiffeId> {
     let remedy = "write the ID of the supervisor's own entry, such as \"spiffe://prod.example/nova/supervisor\"";
-    SpiffeId::new(text(value)?).map_err(|error| Mistake::new(error.to_string(), remedy))
+    SpiffeId::new(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
 /// The work of the source's thread, for ever.
 async fn serve(
     config: Arc<SpireConfig>,
     timing: SpireTiming,
-    bundles: Arc<Bundles>,
-    mut waiting: mpsc::UnboundedReceiver<Wanted>,
+    bundles: Arc<BundleStore>,
+    mut command_rx: mpsc::UnboundedReceiver<Command>,
 ) {
-    let agent = Arc::new(Agent::new(&config, timing));
+    let agent = Arc::new(AgentClient::new(&config, timing));
     let mut tasks = JoinSet::new();
-    tasks.spawn(bundles::follow_cas(Arc::clone(&agent), Arc::clone(&config), Arc::clone(&bundles)));
-    tasks.spawn(bundles::follow_keys(Arc::clone(&agent), Arc::clone(&bundles)));
+    tasks.spawn(bundles::watch_x509_bundles(Arc::clone(&agent), Arc::clone(&config), Arc::clone(&bundles)));
+    tasks.spawn(bundles::watch_jwt_bundles(Arc::clone(&agent), Arc::clone(&bundles)));
     loop {
         tokio::select! {
-            wanted = waiting.recv() => match wanted {
-                Some(Wanted::Svid(who, state)) => {
-                    let follower = svids::Follower::new(&agent, &config, &bundles, who, state);
-                    tasks.spawn(follower.run());
+            command = command_rx.recv() => match command {
+                Some(Command::Svid(request, state)) => {
+                    let watcher = svids::SvidWatcher::new(&agent, &config, &bundles, request, state);
+                    tasks.spawn(watcher.run());
                 }
-                Some(Wanted::Token(audience, answer)) => {
+                Some(Command::Token(audience, reply_tx)) => {
                     let (agent, config) = (Arc::clone(&agent), Arc::clone(&config));
-                    tasks.spawn(async move { drop(answer.send(token::own(&agent, &config, &audience).await)) });
+                    tasks.spawn(async move { drop(reply_tx.send(token::fetch(&agent, &config, &audience).await)) });
                 }
                 None => return,
             },
             // Most ended with their endpoint.
-            Some(ended) = tasks.join_next() => if let Err(error) = ended {
+            Some(result) = tasks.join_next() => if let Err(error) = result {
                 tracing::error!(%error, "SVIDs or roots are not renewed any more; restart the supervisor");
             },
         }

@@ -16,25 +16,25 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::SpireConfig;
-use super::agent::{Agent, Svids, explain};
-use super::bundles::{Bundles, Federation};
-use super::selectors::shown;
+use super::agent::{AgentClient, SvidStream, describe_status};
+use super::bundles::{BundleStore, FederationGuard};
+use super::selectors::format_selectors;
 use crate::identity::{IdentityError, IdentityRequest, RootSet, Svid, SvidState, TrustBundles};
 
 /// How many of the IDs that are registered for an endpoint's selectors a message names.
-const NAMED: usize = 3;
+const MAX_LISTED_IDS: usize = 3;
 
 /// What follows the SVID of one endpoint.
-pub(super) struct Follower {
-    agent: Arc<Agent>,
+pub(super) struct SvidWatcher {
+    agent: Arc<AgentClient>,
     config: Arc<SpireConfig>,
-    who: IdentityRequest,
+    request: IdentityRequest,
     selectors: Vec<Selector>,
-    trusted: watch::Receiver<Arc<TrustBundles>>,
-    federation: Federation,
+    trust: watch::Receiver<Arc<TrustBundles>>,
+    federation: FederationGuard,
     state: watch::Sender<SvidState>,
     /// Whether there was a good SVID: to have none after it means that somebody took it back.
-    had_one: bool,
+    had_svid: bool,
     withdrawal: Option<Withdrawal>,
 }
 
@@ -46,30 +46,30 @@ struct Withdrawal {
 }
 
 /// Why a stream of messages is over.
-enum Over {
+enum StreamEnd {
     /// The agent ended it, or is gone.
-    Lost(Status),
+    Disconnected(Status),
     /// The SVID could not be used with these bundles. It may be good later: when our own roots change, or its time comes.
-    Refused(Arc<TrustBundles>),
+    Rejected(Arc<TrustBundles>),
 }
 
-impl Follower {
+impl SvidWatcher {
     pub(super) fn new(
-        agent: &Arc<Agent>,
+        agent: &Arc<AgentClient>,
         config: &Arc<SpireConfig>,
-        bundles: &Arc<Bundles>,
-        who: IdentityRequest,
+        bundles: &Arc<BundleStore>,
+        request: IdentityRequest,
         state: watch::Sender<SvidState>,
     ) -> Self {
         Self {
             agent: Arc::clone(agent),
             config: Arc::clone(config),
-            selectors: config.selectors.iter().map(|template| template.of(&who)).collect(),
-            who,
-            trusted: bundles.trusted(),
-            federation: bundles.federation(),
+            selectors: config.selectors.iter().map(|template| template.render(&request)).collect(),
+            request,
+            trust: bundles.trust_bundles(),
+            federation: bundles.register_federation(),
             state,
-            had_one: false,
+            had_svid: false,
             withdrawal: None,
         }
     }
@@ -79,35 +79,35 @@ impl Follower {
         let state = self.state.clone();
         tokio::select! {
             () = state.closed() => {}
-            () = self.follow() => {}
+            () = self.watch() => {}
         }
     }
 
-    async fn follow(&mut self) {
-        let (agent, selectors, mut trusted) = (Arc::clone(&self.agent), self.selectors.clone(), self.trusted.clone());
+    async fn watch(&mut self) {
+        let (agent, selectors, mut trust) = (Arc::clone(&self.agent), self.selectors.clone(), self.trust.clone());
         let mut backoff = agent.backoff();
         loop {
             // Without roots no SVID can be checked.
-            if !self.wait(async { trusted.wait_for(|trusted| !trusted.own().is_empty()).await.is_ok() }).await {
+            if !self.drive(async { trust.wait_for(|trust| !trust.local_roots().is_empty()).await.is_ok() }).await {
                 return;
             }
-            let over = match self.wait(agent.svids(&selectors)).await {
-                Ok(messages) => self.take_all(messages).await,
-                Err(status) => Over::Lost(status),
+            let end = match self.drive(agent.subscribe_svids(&selectors)).await {
+                Ok(messages) => self.process_stream(messages).await,
+                Err(status) => StreamEnd::Disconnected(status),
             };
-            if let Over::Lost(status) = &over {
-                self.tell_loss(status);
+            if let StreamEnd::Disconnected(status) = &end {
+                self.publish_agent_error(status);
             }
-            let pause = async {
-                match over {
-                    Over::Lost(_) => backoff.pause().await,
-                    Over::Refused(before) => tokio::select! {
-                        () = backoff.pause() => {}
-                        () = other_roots(&mut trusted, &before) => {}
+            let delay = async {
+                match end {
+                    StreamEnd::Disconnected(_) => backoff.wait().await,
+                    StreamEnd::Rejected(previous) => tokio::select! {
+                        () = backoff.wait() => {}
+                        () = wait_for_new_roots(&mut trust, &previous) => {}
                     },
                 }
             };
-            self.wait(pause).await;
+            self.drive(delay).await;
         }
     }
 
@@ -115,7 +115,7 @@ impl Follower {
     ///
     /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is recreated. A new call
     /// then blocks until signing is done, whereas it returns at once if there is no entry.
-    async fn take_all(&mut self, mut messages: Svids) -> Over {
+    async fn process_stream(&mut self, mut messages: SvidStream) -> StreamEnd {
         let (agent, selectors) = (Arc::clone(&self.agent), self.selectors.clone());
         // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
         let mut is_synced = false;
@@ -126,32 +126,32 @@ impl Follower {
                     // If the stream has ended, the second call may have reached a restarted agent.
                     biased;
                     message = messages.next() => Ok((message?, false)),
-                    Ok(second) = agent.svids(&selectors), if needs_confirmation => {
+                    Ok(second) = agent.subscribe_svids(&selectors), if needs_confirmation => {
                         messages = second;
                         Ok((messages.next().await?, true))
                     }
                 }
             };
-            let (message, is_confirmed) = match self.wait(next).await {
+            let (message, is_confirmed) = match self.drive(next).await {
                 Ok(next) => next,
-                Err(status) => return Over::Lost(status),
+                Err(status) => return StreamEnd::Disconnected(status),
             };
-            if self.is_taken_back(&message) && !is_confirmed {
+            if self.is_withdrawn(&message) && !is_confirmed {
                 let deadline = self.withdrawal.take().map(|earlier| earlier.deadline);
-                let deadline = deadline.unwrap_or_else(|| Instant::now() + agent.timing.settle);
+                let deadline = deadline.unwrap_or_else(|| Instant::now() + agent.timing.withdrawal_grace);
                 self.withdrawal = Some(Withdrawal { message, deadline });
-            } else if let Some(trusted) = self.apply(message) {
-                return Over::Refused(trusted);
+            } else if let Some(trust) = self.apply(message) {
+                return StreamEnd::Rejected(trust);
             } else {
                 is_synced = true;
             }
             // An agent that changes its mind all the time must not keep this thread and the log busy.
-            self.wait(sleep(agent.timing.turn)).await;
+            self.drive(sleep(agent.timing.permit_hold)).await;
         }
     }
 
     /// Awaits `future`, and applies a pending withdrawal if its deadline passes first.
-    async fn wait<T>(&mut self, future: impl Future<Output = T>) -> T {
+    async fn drive<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         if let Some(Withdrawal { deadline, .. }) = self.withdrawal {
             tokio::select! {
@@ -169,119 +169,119 @@ impl Follower {
     /// Publishes the state that `message` implies. If its SVID is unusable, returns the bundles that rejected it.
     fn apply(&mut self, message: SubscribeToX509sviDsResponse) -> Option<Arc<TrustBundles>> {
         self.federation.set(&message.federates_with);
-        let trusted = Arc::clone(&self.trusted.borrow());
-        let now = judge(&self.who, &self.selectors, message, trusted.own());
-        let is_refused = matches!(now, Judged::Refused(_));
-        if !is_refused {
+        let trust = Arc::clone(&self.trust.borrow());
+        let outcome = evaluate(&self.request, &self.selectors, message, trust.local_roots());
+        let is_rejected = matches!(outcome, SvidOutcome::Rejected(_));
+        if !is_rejected {
             self.withdrawal = None;
         }
-        self.tell(now);
-        is_refused.then_some(trusted)
+        self.publish(outcome);
+        is_rejected.then_some(trust)
     }
 
     /// Whether there is an SVID, and none in this message.
-    fn is_taken_back(&self, message: &SubscribeToX509sviDsResponse) -> bool {
-        let has_one = matches!(*self.state.borrow(), SvidState::Ready { .. });
-        has_one && !message.x509_svids.iter().any(|svid| is_for(&self.who, svid))
+    fn is_withdrawn(&self, message: &SubscribeToX509sviDsResponse) -> bool {
+        let has_svid = matches!(*self.state.borrow(), SvidState::Ready { .. });
+        has_svid && !message.x509_svids.iter().any(|svid| matches_request(&self.request, svid))
     }
 
-    fn tell(&mut self, now: Judged) {
-        let before = self.state.borrow().clone();
-        let now = match (now, &before) {
-            (Judged::Good(svid), _) => SvidState::Ready { svid, refused: None },
-            (Judged::None(why), _) if self.had_one => SvidState::Revoked(why),
-            (Judged::None(why), _) => SvidState::Pending(why),
-            (Judged::Refused(why), SvidState::Ready { svid, .. }) if !svid.is_expired(SystemTime::now()) => {
-                SvidState::Ready { svid: svid.clone(), refused: Some(why) }
+    fn publish(&mut self, outcome: SvidOutcome) {
+        let previous = self.state.borrow().clone();
+        let new_state = match (outcome, &previous) {
+            (SvidOutcome::Valid(svid), _) => SvidState::Ready { svid, update_error: None },
+            (SvidOutcome::Missing(reason), _) if self.had_svid => SvidState::Revoked(reason),
+            (SvidOutcome::Missing(reason), _) => SvidState::Pending(reason),
+            (SvidOutcome::Rejected(reason), SvidState::Ready { svid, .. }) if !svid.is_expired(SystemTime::now()) => {
+                SvidState::Ready { svid: svid.clone(), update_error: Some(reason) }
             }
-            (Judged::Refused(why), _) => SvidState::Pending(why),
+            (SvidOutcome::Rejected(reason), _) => SvidState::Pending(reason),
         };
-        self.had_one |= matches!(now, SvidState::Ready { .. });
-        if now.is_news_after(&before) {
-            self.state.send_replace(now);
+        self.had_svid |= matches!(new_state, SvidState::Ready { .. });
+        if new_state.differs_from(&previous) {
+            self.state.send_replace(new_state);
         }
     }
 
     /// A good SVID serves on while the agent is away, and nobody has to be told.
-    fn tell_loss(&self, status: &Status) {
-        let now = SvidState::Pending(explain(status, &self.config));
+    fn publish_agent_error(&self, status: &Status) {
+        let new_state = SvidState::Pending(describe_status(status, &self.config));
         self.state.send_if_modified(|state| {
-            let is_news = matches!(state, SvidState::Asked | SvidState::Pending(_)) && now.is_news_after(state);
-            if is_news {
-                *state = now;
+            let changed = matches!(state, SvidState::Requested | SvidState::Pending(_)) && new_state.differs_from(state);
+            if changed {
+                *state = new_state;
             }
-            is_news
+            changed
         });
     }
 }
 
 /// Resolves when the roots of our own trust domain are others than `before`.
-async fn other_roots(trusted: &mut watch::Receiver<Arc<TrustBundles>>, before: &TrustBundles) {
-    let is_other = |now: &Arc<TrustBundles>| now.own().fingerprint() != before.own().fingerprint();
+async fn wait_for_new_roots(trust: &mut watch::Receiver<Arc<TrustBundles>>, previous: &TrustBundles) {
+    let has_changed = |current: &Arc<TrustBundles>| current.local_roots().fingerprint() != previous.local_roots().fingerprint();
     // Fails only when the source has ended, and the next wait for roots with it.
-    let _ended = trusted.wait_for(is_other).await.is_err();
+    let _closed = trust.wait_for(has_changed).await.is_err();
 }
 
 /// What a message means for one workload.
 #[derive(Debug)]
-enum Judged {
-    Good(Svid),
+enum SvidOutcome {
+    Valid(Svid),
     /// It has no SVID.
-    None(String),
+    Missing(String),
     /// It has one that cannot be used.
-    Refused(String),
+    Rejected(String),
 }
 
-fn judge(
-    who: &IdentityRequest,
+fn evaluate(
+    request: &IdentityRequest,
     selectors: &[Selector],
     message: SubscribeToX509sviDsResponse,
-    own: &RootSet,
-) -> Judged {
+    local_roots: &RootSet,
+) -> SvidOutcome {
     // Whatever is not used is wiped with the thread's memory.
-    let (mut mine, others): (Vec<_>, Vec<_>) = message.x509_svids.into_iter().partition(|svid| is_for(who, svid));
-    if mine.is_empty() {
-        let registered: Vec<String> = others.iter().filter_map(id).collect();
-        return Judged::None(missing(who, selectors, &registered));
+    let (mut matching, others): (Vec<_>, Vec<_>) = message.x509_svids.into_iter().partition(|svid| matches_request(request, svid));
+    if matching.is_empty() {
+        let registered: Vec<String> = others.iter().filter_map(reported_id).collect();
+        return SvidOutcome::Missing(missing_entry_message(request, selectors, &registered));
     }
     // An ID may be registered twice. The one that lasts longest is tried first.
-    mine.sort_by_key(|svid| std::cmp::Reverse(svid.x509_svid.as_ref().map(|svid| svid.expires_at)));
-    let mut problem = None;
-    for svid in mine {
-        match load(who, svid, own) {
-            Ok(svid) => return Judged::Good(svid),
-            Err(error) => drop(problem.get_or_insert(error)),
+    matching.sort_by_key(|svid| std::cmp::Reverse(svid.x509_svid.as_ref().map(|svid| svid.expires_at)));
+    let mut first_error = None;
+    for svid in matching {
+        match load_svid(request, svid, local_roots) {
+            Ok(svid) => return SvidOutcome::Valid(svid),
+            Err(error) => drop(first_error.get_or_insert(error)),
         }
     }
-    Judged::Refused(problem.map(|error| causes::on_one_line(&error)).unwrap_or_default())
+    SvidOutcome::Rejected(first_error.map(|error| causes::format_error_chain(&error)).unwrap_or_default())
 }
 
-fn missing(who: &IdentityRequest, selectors: &[Selector], registered: &[String]) -> String {
-    let (id, selectors) = (&who.spiffe_id, shown(selectors));
+fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], registered: &[String]) -> String {
+    let (id, selectors) = (&request.spiffe_id, format_selectors(selectors));
     if registered.is_empty() {
         return format!("SPIRE has no entry for {selectors} on this node; create one with the SPIFFE ID {id}");
     }
-    let more = match registered.len().saturating_sub(NAMED) {
+    let more = match registered.len().saturating_sub(MAX_LISTED_IDS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let named = registered.iter().take(NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
-    format!("SPIRE's entries for {selectors} are for {named}{more}; create one for {id}, or correct the endpoint")
+    let listed = registered.iter().take(MAX_LISTED_IDS).map(String::as_str).collect::<Vec<_>>().join(", ");
+    format!("SPIRE's entries for {selectors} are for {listed}{more}; create one for {id}, or correct the endpoint")
 }
 
-fn load(who: &IdentityRequest, svid: X509SvidWithKey, own: &RootSet) -> Result<Svid, IdentityError> {
+fn load_svid(request: &IdentityRequest, svid: X509SvidWithKey, local_roots: &RootSet) -> Result<Svid, IdentityError> {
     let key = Zeroizing::new(svid.x509_svid_key);
     let chain = svid.x509_svid.map(|svid| svid.cert_chain).unwrap_or_default();
     let chain = chain.into_iter().map(CertificateDer::from).collect();
-    Svid::load("the SVID from SPIRE", chain, &key, &who.spiffe_id, own)
+    Svid::load("the SVID from SPIRE", chain, &key, &request.spiffe_id, local_roots)
 }
 
 /// Whether the agent says that it is this workload's.
-fn is_for(who: &IdentityRequest, svid: &X509SvidWithKey) -> bool {
-    id(svid).as_deref() == Some(who.spiffe_id.as_str())
+fn matches_request(request: &IdentityRequest, svid: &X509SvidWithKey) -> bool {
+    reported_id(svid).as_deref() == Some(request.spiffe_id.as_str())
 }
 
-fn id(svid: &X509SvidWithKey) -> Option<String> {
+fn reported_id(svid: &X509SvidWithKey) -> Option<String> {
     let id = svid.x509_svid.as_ref()?.id.as_ref()?;
     Some(format!("spiffe://{}{}", id.trust_domain, id.path))
 }

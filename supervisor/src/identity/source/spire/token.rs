@@ -10,24 +10,24 @@ use nova_proto::ids::SpiffeId;
 use zeroize::Zeroizing;
 
 use super::SpireConfig;
-use super::agent::{Agent, explain};
+use super::agent::{AgentClient, describe_status};
 
 /// Longest time that the agent may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Asks for a token for the service `audience`. An error says what to do.
-pub(super) async fn own(agent: &Agent, config: &SpireConfig, audience: &str) -> Result<Zeroizing<String>, String> {
-    let answer = tokio::time::timeout(PATIENCE, agent.own_tokens(audience)).await;
-    let svids = answer.map_err(|_| "SPIRE's agent does not answer; look at its log".to_owned())?;
-    pick(svids.map_err(|status| explain(&status, config))?, config.supervisor_id.as_ref())
+pub(super) async fn fetch(agent: &AgentClient, config: &SpireConfig, audience: &str) -> Result<Zeroizing<String>, String> {
+    let response = tokio::time::timeout(FETCH_TIMEOUT, agent.fetch_own_tokens(audience)).await;
+    let svids = response.map_err(|_| "SPIRE's agent does not answer; look at its log".to_owned())?;
+    select_token(svids.map_err(|status| describe_status(&status, config))?, config.supervisor_id.as_ref())
 }
 
 /// The token of `wanted`, or else the first that is no workload's.
-fn pick(svids: Vec<JwtSvid>, wanted: Option<&SpiffeId>) -> Result<Zeroizing<String>, String> {
+fn select_token(svids: Vec<JwtSvid>, expected: Option<&SpiffeId>) -> Result<Zeroizing<String>, String> {
     let mut other = None;
     for svid in svids {
         let id = svid.id.map(|id| format!("spiffe://{}{}", id.trust_domain, id.path)).unwrap_or_default();
-        let is_own = wanted.map_or_else(|| !id.is_empty() && !is_workload(&id), |wanted| wanted.as_str() == id);
+        let is_own = expected.map_or_else(|| !id.is_empty() && !is_workload(&id), |expected| expected.as_str() == id);
         if is_own {
             return Ok(Zeroizing::new(svid.token));
         }
@@ -56,19 +56,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_somebody_else_is_never_taken_for_the_supervisors() {
+    fn rejects_tokens_of_other_identities() {
         let (workload, supervisor, other) = ("/t/acme/w/orders", "/nova/supervisor", "/host/agent");
-        let picked = |paths: &[&str], wanted: Option<&str>| {
-            let wanted = wanted.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).expect("an ID"));
-            pick(paths.iter().map(|path| svid(path)).collect(), wanted.as_ref()).map(|token| token.to_string())
+        let select = |paths: &[&str], expected: Option<&str>| {
+            let expected = expected.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).expect("an ID"));
+            select_token(paths.iter().map(|path| svid(path)).collect(), expected.as_ref()).map(|token| token.to_string())
         };
-        assert_eq!(picked(&[workload, supervisor], None).as_deref(), Ok(supervisor));
-        assert_eq!(picked(&[workload, other, supervisor], Some(supervisor)).as_deref(), Ok(supervisor));
-        for (paths, wanted) in [(&[workload][..], None), (&[other, workload][..], Some(supervisor))] {
-            let why = picked(paths, wanted).expect_err("it is another's");
-            assert!(why.contains(workload) && why.contains("supervisor_id"), "{why}");
+        assert_eq!(select(&[workload, supervisor], None).as_deref(), Ok(supervisor));
+        assert_eq!(select(&[workload, other, supervisor], Some(supervisor)).as_deref(), Ok(supervisor));
+        for (paths, expected) in [(&[workload][..], None), (&[other, workload][..], Some(supervisor))] {
+            let error = select(paths, expected).expect_err("it is another's");
+            assert!(error.contains(workload) && error.contains("supervisor_id"), "{error}");
         }
-        assert!(pick(vec![JwtSvid::default()], None).is_err(), "nobody's");
-        assert!(picked(&[], None).expect_err("there is none").contains("register it"));
+        assert!(select_token(vec![JwtSvid::default()], None).is_err(), "nobody's");
+        assert!(select(&[], None).expect_err("there is none").contains("register it"));
     }
 }

@@ -17,34 +17,34 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::digest;
 use nova_daemon::file_watch;
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
-use nova_daemon::part::Part;
+use nova_daemon::part::Component;
 use nova_engine::engine::Policy;
 use nova_proto::ids::WorkloadId;
 
-use super::MAX_BYTES;
-use super::http::Timing;
-use super::refusal::Refusal;
-use super::status::{FeedStatus, Live, State};
+use super::MAX_BUNDLE_BYTES;
+use super::http::FetchTiming;
+use super::refusal::BundleRejection;
+use super::status::{FeedStatus, ActiveBundle, FeedState};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
 use crate::config::{BundleSource, PolicyConfig};
 use crate::policy::active::PolicyCell;
 
 /// A bundle that was refused for a cause that may pass (a full disk, a wrong clock) is tried again after this time.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Called with each policy just before it decides: certificates of external CAs must be trusted by then.
 pub type OnActivate = Box<dyn Fn(&Policy) + Send + Sync>;
 
 /// What a look at the files led to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum FeedOutcome {
     /// Nothing new.
     Unchanged,
     /// The bundle with this serial is active now.
     Activated(u64),
     /// The file was refused for this reason; what was active is still active.
-    Refused(&'static str),
+    Rejected(&'static str),
     /// The active bundle is past its expiry and its grace: everything is denied.
     Expired,
 }
@@ -55,24 +55,24 @@ pub struct BundleFeed {
     store: BundleStore,
     verifier: Verifier,
     source: BundleSource,
-    timing: Timing,
+    timing: FetchTiming,
     keys: PathBuf,
     grace: Duration,
     min_serial: u64,
     on_activate: OnActivate,
     /// One change at a time.
-    work: Mutex<Seen>,
-    state: Mutex<State>,
+    poll_state: Mutex<PollState>,
+    state: Mutex<FeedState>,
 }
 
 /// What the last look at the files saw.
 #[derive(Default)]
-struct Seen {
+struct PollState {
     files: Option<(Option<Fingerprint>, Option<Fingerprint>)>,
     /// When a bundle was refused for a cause that may pass although the files stay as they are.
-    may_pass: Option<SystemTime>,
+    transient_failure_at: Option<SystemTime>,
     /// The newest stored bundle that the clock keeps from deciding, and when it was tried last.
-    asleep: Option<(u64, SystemTime)>,
+    suspended: Option<(u64, SystemTime)>,
 }
 
 impl BundleFeed {
@@ -91,20 +91,20 @@ impl BundleFeed {
             store: BundleStore::open(&config.store)?,
             verifier: Verifier::new(config.keys.clone(), config.key_id.clone(), node.to_owned()),
             source: config.source.clone(),
-            timing: Timing::default(),
+            timing: FetchTiming::default(),
             keys: config.keys.clone(),
             grace: config.stale_grace,
             min_serial: config.min_serial,
             on_activate,
-            work: Mutex::default(),
+            poll_state: Mutex::default(),
             state: Mutex::default(),
         })
     }
 
     /// The same for a node of this trust domain.
     #[must_use]
-    pub fn of(self, trust_domain: &str) -> Self {
-        Self { verifier: self.verifier.of(trust_domain), ..self }
+    pub fn with_trust_domain(self, trust_domain: &str) -> Self {
+        Self { verifier: self.verifier.with_trust_domain(trust_domain), ..self }
     }
 
     /// The same for an instance that serves one workload alone, if any: it also takes bundles that are for no other instance.
@@ -115,36 +115,36 @@ impl BundleFeed {
 
     /// The same, with another timing of the questions to a server.
     #[must_use]
-    pub fn with_timing(self, timing: Timing) -> Self {
+    pub fn with_timing(self, timing: FetchTiming) -> Self {
         Self { timing, ..self }
     }
 
     /// Activates the newest stored bundle that is whole, if it verifies again; then looks at the file.
-    pub fn start(&self, now: SystemTime) -> Outcome {
-        let restored = self.restore(&mut lock(&self.work), now);
+    pub fn start(&self, now: SystemTime) -> FeedOutcome {
+        let restored = self.restore(&mut lock(&self.poll_state), now);
         match self.poll(now) {
-            Outcome::Unchanged => restored,
+            FeedOutcome::Unchanged => restored,
             outcome => outcome,
         }
     }
 
     /// Looks once at the files and at the clock.
-    pub fn poll(&self, now: SystemTime) -> Outcome {
-        let mut seen = lock(&self.work);
+    pub fn poll(&self, now: SystemTime) -> FeedOutcome {
+        let mut poll_state = lock(&self.poll_state);
         let outcome = match &self.source {
-            BundleSource::File(file) => self.poll_file(file, &mut seen, now),
-            BundleSource::Http(_) => Outcome::Unchanged,
+            BundleSource::File(file) => self.poll_file(file, &mut poll_state, now),
+            BundleSource::Http(_) => FeedOutcome::Unchanged,
         };
-        if self.expire(&mut seen, now) {
-            return Outcome::Expired;
+        if self.expire(&mut poll_state, now) {
+            return FeedOutcome::Expired;
         }
-        self.wake(&mut seen, now).map_or(outcome, Outcome::Activated)
+        self.resume_suspended(&mut poll_state, now).map_or(outcome, FeedOutcome::Activated)
     }
 
     /// Takes what a server sent, with the same checks as for a file.
-    pub fn offer(&self, bytes: &[u8], now: SystemTime) -> Outcome {
-        let _one_at_a_time = lock(&self.work);
-        self.take(self.consider(bytes, now), now)
+    pub fn offer(&self, bytes: &[u8], now: SystemTime) -> FeedOutcome {
+        let _guard = lock(&self.poll_state);
+        self.apply(self.prepare(bytes, now), now)
     }
 
     /// What is active, since when, and what went wrong.
@@ -157,38 +157,38 @@ impl BundleFeed {
     /// may be expired.
     #[must_use]
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
-        let live = lock(&self.state).live.as_ref().is_some_and(|live| live.revision == revision);
-        if let Some(policy) = live.then(|| self.cell.load()).flatten() {
+        let is_active = lock(&self.state).active.as_ref().is_some_and(|is_active| is_active.revision == revision);
+        if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
             return Some(policy);
         }
         let serials = self.store.serials().ok()?;
         serials.into_iter().find_map(|serial| {
             let bytes = self.store.read(serial).ok()?;
-            let bundle = self.verifier.check(&bytes, now, Duration::MAX).ok()?;
+            let bundle = self.verifier.verify(&bytes, now, Duration::MAX).ok()?;
             (bundle.manifest().revision == revision).then(|| self.verifier.load(bundle).ok().map(Arc::new)).flatten()
         })
     }
 
-    fn restore(&self, seen: &mut Seen, now: SystemTime) -> Outcome {
+    fn restore(&self, poll_state: &mut PollState, now: SystemTime) -> FeedOutcome {
         let serials = match self.store.serials() {
             Ok(serials) => serials,
-            Err(error) => return self.refused(&Refusal::Store(error), now),
+            Err(error) => return self.reject(&BundleRejection::Store(error), now),
         };
         // A store that was wiped does not know the highest serial any more; the operator may have set it.
-        lock(&self.state).mark = serials.first().copied().unwrap_or_default().max(self.min_serial);
-        let mut outcome = Outcome::Unchanged;
+        lock(&self.state).highest_serial = serials.first().copied().unwrap_or_default().max(self.min_serial);
+        let mut outcome = FeedOutcome::Unchanged;
         for serial in serials {
             match self.read_stored(serial, now) {
                 Ok(policy) => {
                     self.activate(policy, now);
-                    return Outcome::Activated(serial);
+                    return FeedOutcome::Activated(serial);
                 }
-                Err(refusal) => {
-                    if refusal.may_pass() {
-                        seen.asleep.get_or_insert((serial, now));
+                Err(rejection) => {
+                    if rejection.is_transient() {
+                        poll_state.suspended.get_or_insert((serial, now));
                     }
-                    outcome = self.refused(&refusal, now);
-                    if !refusal.is_damage() {
+                    outcome = self.reject(&rejection, now);
+                    if !rejection.is_corruption() {
                         // It had replaced all older ones: that it does not count any more does not bring them back.
                         break;
                     }
@@ -199,70 +199,70 @@ impl BundleFeed {
     }
 
     /// A stored bundle was active before, so it still has its grace.
-    fn read_stored(&self, serial: u64, now: SystemTime) -> Result<Policy, Refusal> {
+    fn read_stored(&self, serial: u64, now: SystemTime) -> Result<Policy, BundleRejection> {
         if serial < self.min_serial {
-            return Err(Refusal::Serial { offered: serial, wanted: self.min_serial });
+            return Err(BundleRejection::Serial { offered: serial, minimum: self.min_serial });
         }
-        let bytes = self.store.read(serial).map_err(Refusal::Read)?;
-        let bundle = self.verifier.check(&bytes, now, self.grace)?;
+        let bytes = self.store.read(serial).map_err(BundleRejection::Read)?;
+        let bundle = self.verifier.verify(&bytes, now, self.grace)?;
         match verifier::serial(&bundle)? {
             found if found == serial => self.verifier.load_tested(bundle),
-            found => Err(Refusal::Misnamed { named: serial, found }),
+            found => Err(BundleRejection::Misnamed { named: serial, found }),
         }
     }
 
-    fn poll_file(&self, file: &Path, seen: &mut Seen, now: SystemTime) -> Outcome {
+    fn poll_file(&self, file: &Path, poll_state: &mut PollState, now: SystemTime) -> FeedOutcome {
         let files = (fingerprint(file), fingerprint(&self.keys));
-        let retry = seen.may_pass.is_some_and(|since| is_due(since, now));
-        if seen.files == Some(files) && !retry {
-            return Outcome::Unchanged;
+        let retry = poll_state.transient_failure_at.is_some_and(|since| is_retry_due(since, now));
+        if poll_state.files == Some(files) && !retry {
+            return FeedOutcome::Unchanged;
         }
-        seen.files = Some(files);
-        seen.may_pass = None;
-        let read = file_watch::read(file, MAX_BYTES).map_err(Refusal::Read);
-        let considered = read.and_then(|bytes| self.consider(&bytes, now));
-        if let Err(refusal) = &considered {
-            seen.may_pass = refusal.may_pass().then_some(now);
+        poll_state.files = Some(files);
+        poll_state.transient_failure_at = None;
+        let bytes = file_watch::read(file, MAX_BUNDLE_BYTES).map_err(BundleRejection::Read);
+        let candidate = bytes.and_then(|bytes| self.prepare(&bytes, now));
+        if let Err(rejection) = &candidate {
+            poll_state.transient_failure_at = rejection.is_transient().then_some(now);
         }
-        self.take(considered, now)
+        self.apply(candidate, now)
     }
 
-    fn take(&self, considered: Result<Option<Policy>, Refusal>, now: SystemTime) -> Outcome {
-        match considered {
+    fn apply(&self, candidate: Result<Option<Policy>, BundleRejection>, now: SystemTime) -> FeedOutcome {
+        match candidate {
             Ok(Some(policy)) => {
                 let serial = policy.serial();
                 self.activate(policy, now);
-                Outcome::Activated(serial)
+                FeedOutcome::Activated(serial)
             }
             Ok(None) => {
-                lock(&self.state).recovered();
-                Outcome::Unchanged
+                lock(&self.state).clear_error();
+                FeedOutcome::Unchanged
             }
-            Err(refusal) => self.refused(&refusal, now),
+            Err(rejection) => self.reject(&rejection, now),
         }
     }
 
     /// A published bundle, verified, tested and stored; `None` when it is the active one.
-    fn consider(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, Refusal> {
-        let (live, mark) = {
+    fn prepare(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, BundleRejection> {
+        let (live, highest_serial) = {
             let state = lock(&self.state);
-            (state.live.as_ref().map(|live| (live.serial, live.sha256.clone())), state.mark)
+            (state.active.as_ref().map(|live| (live.serial, live.sha256.clone())), state.highest_serial)
         };
-        let active = live.as_ref().is_some_and(|(_, sha256)| *sha256 == sha256_of(bytes));
+        let is_active = live.as_ref().is_some_and(|(_, sha256)| *sha256 == sha256_hex(bytes));
         // An expired bundle never becomes active here. The active one keeps its grace, since it has a warning already.
-        let grace = if active { self.grace } else { Duration::ZERO };
-        let bundle = self.verifier.check(bytes, now, grace)?;
-        if active {
+        let grace = if is_active { self.grace } else { Duration::ZERO };
+        let bundle = self.verifier.verify(bytes, now, grace)?;
+        if is_active {
             return Ok(None);
         }
         // The highest serial itself may come again if it is not active: the stored bundle with it may be damaged.
-        let wanted = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(mark);
+        let minimum = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(highest_serial);
         let offered = verifier::serial(&bundle)?;
-        if offered < wanted {
-            return Err(Refusal::Serial { offered, wanted });
+        if offered < minimum {
+            return Err(BundleRejection::Serial { offered, minimum });
         }
         let policy = self.verifier.load_tested(bundle)?;
-        self.store.save(offered, bytes).map_err(Refusal::Store)?;
+        self.store.save(offered, bytes).map_err(BundleRejection::Store)?;
         Ok(Some(policy))
     }
 
@@ -270,7 +270,7 @@ impl BundleFeed {
         let (serial, revision) = (policy.serial(), policy.revision().to_owned());
         tracing::info!(serial, revision, "policy bundle active");
         (self.on_activate)(&policy);
-        let live = Live {
+        let live = ActiveBundle {
             serial,
             revision,
             sha256: policy.sha256().to_owned(),
@@ -279,28 +279,28 @@ impl BundleFeed {
             activated: now,
         };
         let mut state = lock(&self.state);
-        state.mark = state.mark.max(serial);
-        state.live = Some(live);
-        state.recovered();
+        state.highest_serial = state.highest_serial.max(serial);
+        state.active = Some(live);
+        state.clear_error();
         self.cell.activate(Some(Arc::new(policy)));
     }
 
-    fn refused(&self, refusal: &Refusal, now: SystemTime) -> Outcome {
-        let reason = refusal.reason();
-        if lock(&self.state).fail(refusal, now) {
-            let left = if self.cell.load().is_some() { "what was active stays active" } else { "everything is denied" };
-            tracing::error!(reason, error = %refusal, "policy bundle refused: {left}");
+    fn reject(&self, rejection: &BundleRejection, now: SystemTime) -> FeedOutcome {
+        let reason = rejection.reason();
+        if lock(&self.state).record_failure(rejection, now) {
+            let consequence = if self.cell.load().is_some() { "what was active stays active" } else { "everything is denied" };
+            tracing::error!(reason, error = %rejection, "policy bundle refused: {consequence}");
         }
-        Outcome::Refused(reason)
+        FeedOutcome::Rejected(reason)
     }
 }
 
-impl Part for BundleFeed {
+impl Component for BundleFeed {
     fn name(&self) -> String {
         "policy".to_owned()
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -318,19 +318,19 @@ impl Part for BundleFeed {
         let until = status.denies_at.filter(|_| status.stale);
         let stale = until
             .map(|until| format!("the policy bundle has expired and decides until {until} only; publish a fresh one"));
-        let refused = status.last_error;
-        let refused = refused.map(|error| format!("the last bundle was refused ({}): {}", error.reason, error.message));
-        stale.into_iter().chain(refused).collect()
+        let rejected = status.last_error;
+        let rejected = rejected.map(|error| format!("the last bundle was refused ({}): {}", error.reason, error.message));
+        stale.into_iter().chain(rejected).collect()
     }
 }
 
-fn sha256_of(bytes: &[u8]) -> String {
+fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
 /// Whether what failed then is tried again. A clock that went back is a reason, too.
-fn is_due(since: SystemTime, now: SystemTime) -> bool {
-    now < since || now >= since + RETRY_AFTER
+fn is_retry_due(since: SystemTime, now: SystemTime) -> bool {
+    now < since || now >= since + RETRY_DELAY
 }
 
 /// A panic in a loader must not stop the feed for good: each critical section leaves its value whole.

@@ -3,64 +3,64 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::{BundleFeed, Outcome, lock};
+use super::{BundleFeed, FeedOutcome, lock};
 use crate::config::{BundleSource, HttpSource};
-use crate::policy::bundles::http::{Fetched, Server, jitter};
-use crate::policy::bundles::refusal::Refusal;
+use crate::policy::bundles::http::{Fetched, BundleClient, jitter};
+use crate::policy::bundles::refusal::BundleRejection;
 
 /// How often the files are looked at. Two calls of stat(2); a rename over either changes its inode, which no inotify
 /// watch on the file itself would see.
-const POLL_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl BundleFeed {
     /// Looks at the files, or asks the server, until the future is dropped. Runs on the control runtime; the work is done
     /// on its blocking pool.
     pub async fn watch(self: Arc<Self>) {
         match &self.source {
-            BundleSource::File(_) => self.watch_clock().await,
+            BundleSource::File(_) => self.poll_loop().await,
             BundleSource::Http(source) => {
-                let asking = self.ask(source);
-                tokio::join!(Arc::clone(&self).watch_clock(), asking);
+                let fetching = self.fetch_loop(source);
+                tokio::join!(Arc::clone(&self).poll_loop(), fetching);
             }
         }
     }
 
     /// Asks for ever. A failure of any kind makes the next question later, and changes nothing else.
-    async fn ask(self: &Arc<Self>, source: &HttpSource) {
-        let server = Server::new(source, &self.timing);
+    async fn fetch_loop(self: &Arc<Self>, source: &HttpSource) {
+        let server = BundleClient::new(source, &self.timing);
         let (mut etag, mut failures) = (None, 0_u32);
         loop {
-            let asked = tokio::time::Instant::now();
-            let (good, long_poll) = match server.fetch(etag.as_ref()).await {
+            let started = tokio::time::Instant::now();
+            let (succeeded, long_poll) = match server.fetch(etag.as_ref()).await {
                 Ok((Fetched::NotModified, long_poll)) => {
-                    lock(&self.state).recovered();
+                    lock(&self.state).clear_error();
                     (true, long_poll)
                 }
-                Ok((Fetched::Bundle { bytes, etag: new }, long_poll)) => {
+                Ok((Fetched::Bundle { bytes, etag: new_etag }, long_poll)) => {
                     let feed = Arc::clone(self);
-                    let offered = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
-                    let good = matches!(offered, Ok(Outcome::Activated(_) | Outcome::Unchanged));
+                    let outcome = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
+                    let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
                     // What was refused is fetched again: keys, clock and disk may be better by then.
-                    etag = new.filter(|_| good);
-                    (good, long_poll)
+                    etag = new_etag.filter(|_| succeeded);
+                    (succeeded, long_poll)
                 }
                 Err(error) => {
-                    self.refused(&Refusal::Fetch(error), SystemTime::now());
+                    self.reject(&BundleRejection::Fetch(error), SystemTime::now());
                     (false, false)
                 }
             };
-            failures = if good { 0 } else { failures.saturating_add(1) };
-            let next = match (good, long_poll) {
-                (false, _) => tokio::time::Instant::now() + self.timing.back_off(failures),
-                (true, true) => asked + self.timing.shortest,
-                (true, false) => asked + jitter(self.timing.interval),
+            failures = if succeeded { 0 } else { failures.saturating_add(1) };
+            let next_fetch = match (succeeded, long_poll) {
+                (false, _) => tokio::time::Instant::now() + self.timing.backoff(failures),
+                (true, true) => started + self.timing.min_interval,
+                (true, false) => started + jitter(self.timing.interval),
             };
-            tokio::time::sleep_until(next).await;
+            tokio::time::sleep_until(next_fetch).await;
         }
     }
 
-    async fn watch_clock(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(POLL_EVERY);
+    async fn poll_loop(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

@@ -5,17 +5,17 @@ use std::time::Duration;
 use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
 
-use super::{FetchError, Timing};
+use super::{BundleFetchError, FetchTiming};
 use crate::config::HttpSource;
-use crate::net::http_client::{Answer, Bounds, Fault, Service};
-use crate::policy::bundles::MAX_BYTES;
+use crate::net::http_client::{FetchResponse, FetchLimits, FetchError, RemoteService};
+use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// Content type by which a server says that it has long polls, see OPA's bundle protocol.
-const LONG_POLL: &str = "application/vnd.openpolicyagent.bundles";
+const LONG_POLL_CONTENT_TYPE: &str = "application/vnd.openpolicyagent.bundles";
 /// Content types that are accepted.
-const KINDS: &str = "application/gzip, application/vnd.openpolicyagent.bundles";
+const ACCEPTED_TYPES: &str = "application/gzip, application/vnd.openpolicyagent.bundles";
 /// Longest entity tag that is sent back.
-const MAX_ETAG: usize = 1024;
+const MAX_ETAG_LEN: usize = 1024;
 
 /// A good answer.
 pub(crate) enum Fetched {
@@ -26,62 +26,62 @@ pub(crate) enum Fetched {
 }
 
 /// A bundle server.
-pub(crate) struct Server {
-    service: Service,
+pub(crate) struct BundleClient {
+    service: RemoteService,
     wait: Duration,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Server {
-    pub(crate) fn new(source: &HttpSource, timing: &Timing) -> Self {
-        let service = Service { url: source.url.clone(), ca: source.ca.clone(), guard: None, uid: None };
-        Self { service, wait: source.poll_wait, patience: timing.patience }
+impl BundleClient {
+    pub(crate) fn new(source: &HttpSource, timing: &FetchTiming) -> Self {
+        let service = RemoteService { url: source.url.clone(), ca: source.ca.clone(), guard: None, uid: None };
+        Self { service, wait: source.poll_wait, timeout: timing.timeout }
     }
 
     /// Asks once, for at most the long poll and the patience. The flag says whether the server has long polls.
-    pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<(Fetched, bool), FetchError> {
-        let bounds = Bounds { connect: self.patience, answer: self.wait + self.patience, bytes: MAX_BYTES };
-        let answer = self.service.get(self.fields(etag), bounds).await.map_err(|fault| self.explain(fault))?;
-        let kind = answer.headers.get(CONTENT_TYPE);
-        let long_poll = kind.is_some_and(|kind| kind.as_bytes().starts_with(LONG_POLL.as_bytes()));
-        self.judge(answer, etag.is_some()).map(|fetched| (fetched, long_poll))
+    pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<(Fetched, bool), BundleFetchError> {
+        let limits = FetchLimits { connect_timeout: self.timeout, response_timeout: self.wait + self.timeout, max_body_bytes: MAX_BUNDLE_BYTES };
+        let response = self.service.get(self.request_headers(etag), limits).await.map_err(|error| self.map_error(error))?;
+        let content_type = response.headers.get(CONTENT_TYPE);
+        let long_poll = content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(LONG_POLL_CONTENT_TYPE.as_bytes()));
+        self.parse_response(response, etag.is_some()).map(|fetched| (fetched, long_poll))
     }
 
-    fn fields(&self, etag: Option<&HeaderValue>) -> HeaderMap {
-        let mut fields = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(KINDS))]);
+    fn request_headers(&self, etag: Option<&HeaderValue>) -> HeaderMap {
+        let mut headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(ACCEPTED_TYPES))]);
         let prefer = format!("modes=snapshot;wait={}", self.wait.as_secs());
         if let Ok(prefer) = HeaderValue::from_str(&prefer) {
-            fields.insert("prefer", prefer);
+            headers.insert("prefer", prefer);
         }
         if let Some(etag) = etag {
-            fields.insert(IF_NONE_MATCH, etag.clone());
+            headers.insert(IF_NONE_MATCH, etag.clone());
         }
-        fields
+        headers
     }
 
     /// 304 is good only as the answer to an entity tag. Without one, it just means that the server sent no bundle.
-    fn judge(&self, answer: Answer, tagged: bool) -> Result<Fetched, FetchError> {
-        let Answer { status, headers, mut body, .. } = answer;
-        let server = || self.service.shown();
+    fn parse_response(&self, response: FetchResponse, is_conditional: bool) -> Result<Fetched, BundleFetchError> {
+        let FetchResponse { status, headers, mut body, .. } = response;
+        let server = || self.service.origin();
         match status {
-            StatusCode::NOT_MODIFIED if tagged => Ok(Fetched::NotModified),
-            StatusCode::NOT_MODIFIED => Err(FetchError::Status { server: server(), status: status.as_u16() }),
+            StatusCode::NOT_MODIFIED if is_conditional => Ok(Fetched::NotModified),
+            StatusCode::NOT_MODIFIED => Err(BundleFetchError::Status { server: server(), status: status.as_u16() }),
             StatusCode::OK => {
-                let etag = headers.get(ETAG).filter(|etag| etag.len() <= MAX_ETAG).cloned();
+                let etag = headers.get(ETAG).filter(|etag| etag.len() <= MAX_ETAG_LEN).cloned();
                 Ok(Fetched::Bundle { bytes: std::mem::take(&mut *body), etag })
             }
-            other if other.is_redirection() => Err(FetchError::Redirect { server: server(), status: other.as_u16() }),
-            other => Err(FetchError::Status { server: server(), status: other.as_u16() }),
+            other if other.is_redirection() => Err(BundleFetchError::Redirect { server: server(), status: other.as_u16() }),
+            other => Err(BundleFetchError::Status { server: server(), status: other.as_u16() }),
         }
     }
 
-    fn explain(&self, fault: Fault) -> FetchError {
-        let server = self.service.shown();
-        match fault {
-            Fault::Ca(problem) => FetchError::Ca(problem),
-            Fault::Unreachable(problem) => FetchError::Unreachable { server, problem },
-            Fault::TimedOut => FetchError::TimedOut { server },
-            Fault::TooLarge(_) => FetchError::TooLarge { server },
+    fn map_error(&self, error: FetchError) -> BundleFetchError {
+        let server = self.service.origin();
+        match error {
+            FetchError::Ca(message) => BundleFetchError::Ca(message),
+            FetchError::Unreachable(message) => BundleFetchError::Unreachable { server, problem: message },
+            FetchError::TimedOut => BundleFetchError::TimedOut { server },
+            FetchError::TooLarge(_) => BundleFetchError::TooLarge { server },
         }
     }
 }

@@ -13,57 +13,57 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::MAX_BYTES;
+use super::MAX_BUNDLE_BYTES;
 
-pub(super) use fetch::{Fetched, Server};
+pub(super) use fetch::{Fetched, BundleClient};
 
 /// When to ask again.
 #[derive(Debug, Clone)]
-pub struct Timing {
+pub struct FetchTiming {
     /// Wait after the first failure; it doubles with each further one.
-    pub first: Duration,
+    pub initial_backoff: Duration,
     /// Longest wait after a failure.
-    pub longest: Duration,
+    pub max_backoff: Duration,
     /// Between two questions to a server that has no long poll.
     pub interval: Duration,
     /// Between two questions in any case: a server that answers a long poll at once is not asked in a loop.
-    pub shortest: Duration,
+    pub min_interval: Duration,
     /// Longest time to connect, and to wait for the answer beyond the time of the long poll.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
-impl Default for Timing {
+impl Default for FetchTiming {
     fn default() -> Self {
         Self {
-            first: Duration::from_secs(1),
-            longest: Duration::from_secs(60),
+            initial_backoff: Duration::from_secs(1),
+            max_backoff: Duration::from_secs(60),
             interval: Duration::from_secs(10),
-            shortest: Duration::from_millis(500),
-            patience: Duration::from_secs(20),
+            min_interval: Duration::from_millis(500),
+            timeout: Duration::from_secs(20),
         }
     }
 }
 
-impl Timing {
+impl FetchTiming {
     /// How long to wait after so many failures in a row: between half and the whole of the doubled time, so that a
     /// fleet does not come back all at once.
-    pub(super) fn back_off(&self, failures: u32) -> Duration {
-        let whole = self.first.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.longest);
-        jitter(whole)
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
+        let delay = self.initial_backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.max_backoff);
+        jitter(delay)
     }
 }
 
 /// Between half and the whole.
-pub(super) fn jitter(whole: Duration) -> Duration {
+pub(super) fn jitter(delay: Duration) -> Duration {
     let mut byte = [0; 1];
     // Without entropy there is no jitter, and nothing else is wrong.
     let _ = getrandom::fill(&mut byte);
-    whole.mul_f64(0.5 + f64::from(byte[0]) / 510.0)
+    delay.mul_f64(0.5 + f64::from(byte[0]) / 510.0)
 }
 
 /// Why a bundle could not be fetched.
 #[derive(Debug, Error)]
-pub enum FetchError {
+pub enum BundleFetchError {
     /// The TLS settings cannot be used.
     #[error("policy.ca: {0}")]
     Ca(String),
@@ -98,7 +98,7 @@ pub enum FetchError {
         status: u16,
     },
     /// The answer is larger than any bundle.
-    #[error("{server} sends more than {MAX_BYTES} bytes; that is not a bundle of this system")]
+    #[error("{server} sends more than {MAX_BUNDLE_BYTES} bytes; that is not a bundle of this system")]
     TooLarge {
         /// The server.
         server: String,

@@ -13,7 +13,7 @@
 //! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its name.
 //! Encrypted renegotiation in TLS 1.2 is not visible here.
 
-use super::{HANDSHAKE, HELLO_MAX};
+use super::{HANDSHAKE, MAX_HELLO_LEN};
 
 const CHANGE_CIPHER_SPEC: u8 = 0x14;
 const HEARTBEAT: u8 = 0x18;
@@ -23,9 +23,9 @@ const SERVER_HELLO: u8 = 2;
 /// An empty handshake message that peers may ignore.
 const HELLO_REQUEST: [u8; 4] = [0; 4];
 /// Offset of the session ID in a hello, after the message header, the version and the random.
-const SESSION_ID: usize = 4 + 2 + 32;
+const SESSION_ID_OFFSET: usize = 4 + 2 + 32;
 /// The random that makes a ServerHello a HelloRetryRequest (RFC 8446, section 4.1.3).
-const RETRY: [u8; 32] = [
+const HELLO_RETRY_RANDOM: [u8; 32] = [
     0xcf, 0x21, 0xad, 0x74, 0xe5, 0x9a, 0x61, 0x11, 0xbe, 0x1d, 0x8c, 0x02, 0x1e, 0x65, 0xb8, 0x91, 0xc2, 0xa2, 0x11,
     0x16, 0x7a, 0xbb, 0x8c, 0x5e, 0x07, 0x9e, 0x09, 0xe2, 0xc8, 0xa8, 0x33, 0x9c,
 ];
@@ -35,7 +35,7 @@ const MAX_PENDING: usize = 128 * 1024;
 
 /// The TLS that a client may start in a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected<'a> {
+pub enum ExpectedTls<'a> {
     /// A ClientHello for this host, in lower case.
     Name(&'a str),
     /// A ClientHello for this host or without a server name.
@@ -48,7 +48,7 @@ pub enum Expected<'a> {
 
 /// The reason why a client's bytes must not be forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Violation {
+pub enum SniViolation {
     /// TLS under [`Expected::NoTls`].
     UnexpectedTls,
     /// The ClientHello names this other host.
@@ -62,13 +62,13 @@ pub enum Violation {
 }
 
 /// Follows the start of a tunnel until the client can send no further ClientHello.
-pub struct Tracker<'a> {
-    expected: Expected<'a>,
+pub struct SniTracker<'a> {
+    expected: ExpectedTls<'a>,
     state: State,
     /// Client bytes that have not been taken yet.
     pending: Vec<u8>,
-    client: Records,
-    server: Records,
+    client: RecordReader,
+    server: RecordReader,
     /// Number of ClientHellos that passed the check.
     hellos: usize,
     retry_requested: bool,
@@ -84,11 +84,11 @@ enum State {
     Done,
 }
 
-impl<'a> Tracker<'a> {
+impl<'a> SniTracker<'a> {
     /// Creates a tracker for a tunnel in which nothing has been sent.
     #[must_use]
-    pub fn new(expected: Expected<'a>) -> Self {
-        let state = if expected == Expected::Any { State::Done } else { State::Start };
+    pub fn new(expected: ExpectedTls<'a>) -> Self {
+        let state = if expected == ExpectedTls::Any { State::Done } else { State::Start };
         let (client, server) = Default::default();
         Self { expected, state, pending: Vec::new(), client, server, hellos: 0, retry_requested: false }
     }
@@ -97,7 +97,7 @@ impl<'a> Tracker<'a> {
     ///
     /// # Errors
     /// Returns the violation. The tunnel must then be closed without forwarding anything more.
-    pub fn client_sent(&mut self, mut bytes: &[u8]) -> Result<(), Violation> {
+    pub fn client_sent(&mut self, mut bytes: &[u8]) -> Result<(), SniViolation> {
         self.pending.extend_from_slice(bytes);
         while let ([first, rest @ ..], false) = (bytes, self.is_done()) {
             if self.state == State::Start {
@@ -107,21 +107,21 @@ impl<'a> Tracker<'a> {
             } else if self.client.advance(&mut bytes) {
                 self.read_client_messages()?;
             } else if self.state == State::Tls {
-                return Err(Violation::Malformed);
+                return Err(SniViolation::Malformed);
             } else {
                 self.state = State::Done;
             }
         }
-        if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(Violation::TooLong) } else { Ok(()) }
+        if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(SniViolation::TooLong) } else { Ok(()) }
     }
 
     /// Notes that the client has finished sending.
     ///
     /// # Errors
     /// Returns [`Violation::Malformed`] if it stopped within a ClientHello.
-    pub fn client_closed(&mut self) -> Result<(), Violation> {
+    pub fn client_closed(&mut self) -> Result<(), SniViolation> {
         if self.is_withholding() {
-            return Err(Violation::Malformed);
+            return Err(SniViolation::Malformed);
         }
         self.state = State::Done;
         Ok(())
@@ -145,9 +145,9 @@ impl<'a> Tracker<'a> {
             match self.server.handshake[..] {
                 _ if !is_record => self.state = State::Done,
                 [] | [0] | [0, 0] | [0, 0, 0] => {}
-                [SERVER_HELLO, ..] => match self.server.handshake.get(SESSION_ID - RETRY.len()..SESSION_ID) {
+                [SERVER_HELLO, ..] => match self.server.handshake.get(SESSION_ID_OFFSET - HELLO_RETRY_RANDOM.len()..SESSION_ID_OFFSET) {
                     None => {}
-                    Some(random) if random == RETRY && self.hellos < 2 => self.retry_requested = true,
+                    Some(random) if random == HELLO_RETRY_RANDOM && self.hellos < 2 => self.retry_requested = true,
                     Some(_) => self.state = State::Done,
                 },
                 _ => self.state = State::Done,
@@ -165,7 +165,7 @@ impl<'a> Tracker<'a> {
     pub fn has_likely_hello_prefix(&self) -> bool {
         matches!(self.state, State::Start | State::Undecided)
             && matches!(self.pending[..], [HANDSHAKE] | [HANDSHAKE, 3, ..])
-            && self.pending.len() < HELLO_MAX
+            && self.pending.len() < MAX_HELLO_LEN
     }
 
     /// Returns whether the rest of the tunnel needs no checks.
@@ -179,20 +179,20 @@ impl<'a> Tracker<'a> {
     }
 
     /// Classifies the first bytes of the stream, or those after a PostgreSQL request.
-    fn read_start(&mut self) -> Result<(), Violation> {
+    fn read_start(&mut self) -> Result<(), SniViolation> {
         match self.client.header[..] {
             [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
             // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
-            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == Expected::NoTls => self.state = State::Done,
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] if self.expected == ExpectedTls::NoTls => self.state = State::Done,
             [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
             // Servers disagree on where a request with another length ends.
-            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(Violation::Malformed),
+            [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniViolation::Malformed),
             [0, ..] if self.client.header.len() < 8 => {}
             // An SSL 2.0 hello (RFC 5246, appendix E.2), recognized by its lengths. It can start TLS and has no extensions.
             [0x80..=0xff] | [0x80..=0xff, _] | [0x80..=0xff, _, CLIENT_HELLO, ..] if self.client.header.len() < 11 => {}
             [0x80..=0xff, _, CLIENT_HELLO, ..] => {
-                let number = |at: usize| u32::from(self.client.header[at]) << 8 | u32::from(self.client.header[at + 1]);
-                if number(0) & 0x7fff == 9 + number(5) + number(7) + number(9) {
+                let read_u16 = |offset: usize| u32::from(self.client.header[offset]) << 8 | u32::from(self.client.header[offset + 1]);
+                if read_u16(0) & 0x7fff == 9 + read_u16(5) + read_u16(7) + read_u16(9) {
                     self.check_name(None)?;
                 }
                 self.state = State::Done;
@@ -202,7 +202,7 @@ impl<'a> Tracker<'a> {
         Ok(())
     }
 
-    fn read_client_messages(&mut self) -> Result<(), Violation> {
+    fn read_client_messages(&mut self) -> Result<(), SniViolation> {
         while let (Some(&[kind, high, middle, low]), false) = (self.client.handshake.first_chunk(), self.is_done()) {
             if kind != CLIENT_HELLO {
                 // Either this is not TLS, or the handshake has moved past the hellos.
@@ -213,15 +213,15 @@ impl<'a> Tracker<'a> {
                 break;
             }
             self.state = State::Tls;
-            if self.expected == Expected::NoTls {
-                return Err(Violation::UnexpectedTls);
+            if self.expected == ExpectedTls::NoTls {
+                return Err(SniViolation::UnexpectedTls);
             }
             let length = 4 + (usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low));
-            if length > HELLO_MAX {
-                return Err(Violation::TooLong);
+            if length > MAX_HELLO_LEN {
+                return Err(SniViolation::TooLong);
             }
             let Some(hello) = self.client.handshake.get(..length) else { break };
-            self.check_name(server_name(hello).ok_or(Violation::Malformed)?)?;
+            self.check_name(server_name(hello).ok_or(SniViolation::Malformed)?)?;
             self.client.consume(length);
             self.hellos += 1;
             if self.retry_requested {
@@ -231,12 +231,12 @@ impl<'a> Tracker<'a> {
         Ok(())
     }
 
-    fn check_name(&self, name: Option<String>) -> Result<(), Violation> {
+    fn check_name(&self, name: Option<String>) -> Result<(), SniViolation> {
         match (self.expected, name) {
-            (Expected::NoTls, _) => Err(Violation::UnexpectedTls),
-            (Expected::Name(_), None) => Err(Violation::NoName),
-            (Expected::Name(host) | Expected::NameIfPresent(host), Some(name)) if name != host => {
-                Err(Violation::WrongName(name))
+            (ExpectedTls::NoTls, _) => Err(SniViolation::UnexpectedTls),
+            (ExpectedTls::Name(_), None) => Err(SniViolation::NoName),
+            (ExpectedTls::Name(host) | ExpectedTls::NameIfPresent(host), Some(name)) if name != host => {
+                Err(SniViolation::WrongName(name))
             }
             _ => Ok(()),
         }
@@ -245,7 +245,7 @@ impl<'a> Tracker<'a> {
 
 /// Reassembles the handshake stream from the TLS records of one direction.
 #[derive(Default)]
-struct Records {
+struct RecordReader {
     /// The part of the next record header that has arrived.
     header: Vec<u8>,
     is_handshake: bool,
@@ -255,7 +255,7 @@ struct Records {
     handshake: Vec<u8>,
 }
 
-impl Records {
+impl RecordReader {
     /// Consumes one header byte or a run of payload. Returns false if the bytes are not TLS records.
     fn advance(&mut self, bytes: &mut &[u8]) -> bool {
         let (taken, rest) = bytes.split_at(self.remaining.max(1).min(bytes.len()));
@@ -289,7 +289,7 @@ impl Records {
 
 /// Returns what follows the session ID, cipher suites and compression methods of `hello`, if it includes them.
 fn after_fixed_fields(hello: &[u8]) -> Option<&[u8]> {
-    [1, 2, 1].into_iter().try_fold(hello.get(SESSION_ID..)?, |fields, width| Some(split_vector(fields, width)?.1))
+    [1, 2, 1].into_iter().try_fold(hello.get(SESSION_ID_OFFSET..)?, |fields, width| Some(split_vector(fields, width)?.1))
 }
 
 /// Returns the server name of a complete ClientHello, if it has one, or `None` if two parsers could find different names.

@@ -4,7 +4,7 @@ use super::*;
 use crate::protocol::client_hello::tests::client_hello;
 
 const HOST: &str = "api.test";
-const NAME: Expected = Expected::Name(HOST);
+const NAME: ExpectedTls = ExpectedTls::Name(HOST);
 const WARNING: [u8; 7] = [0x15, 3, 1, 0, 2, 1, 90];
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
@@ -32,15 +32,15 @@ fn hello_with(lists: &[&[(u8, &str)]]) -> Vec<u8> {
     record(HANDSHAKE, &[vec![CLIENT_HELLO, 0], vector(&body)].concat())
 }
 
-fn wrong_name() -> Result<(), Violation> {
-    Err(Violation::WrongName("evil.test".to_owned()))
+fn wrong_name() -> Result<(), SniViolation> {
+    Err(SniViolation::WrongName("evil.test".to_owned()))
 }
 
 /// Feeds `bytes` in reads of several sizes. Checks that the result is the same each time, that accepted bytes are all
 /// forwarded, and that the forbidden name never is.
-fn verdict(expected: Expected, bytes: &[u8]) -> Result<(), Violation> {
+fn verdict(expected: ExpectedTls, bytes: &[u8]) -> Result<(), SniViolation> {
     let results = [1, 5, 100, bytes.len()].map(|size| {
-        let (mut tracker, mut forwarded) = (Tracker::new(expected), Vec::new());
+        let (mut tracker, mut forwarded) = (SniTracker::new(expected), Vec::new());
         let result = bytes.chunks(size).try_for_each(|read| {
             tracker.client_sent(read)?;
             forwarded.extend(tracker.take_checked());
@@ -56,7 +56,7 @@ fn verdict(expected: Expected, bytes: &[u8]) -> Result<(), Violation> {
 
 /// Encodings of `hello` that some server accepts.
 fn encodings(hello: &[u8]) -> Vec<Vec<u8>> {
-    let patched = |at: usize, bytes: [u8; 2]| [&hello[..at], &bytes, &hello[at + 2..]].concat();
+    let patched = |offset: usize, bytes: [u8; 2]| [&hello[..offset], &bytes, &hello[offset + 2..]].concat();
     vec![
         hello.to_vec(),
         fragmented(hello, 1),
@@ -74,12 +74,12 @@ fn encodings(hello: &[u8]) -> Vec<Vec<u8>> {
 fn checks_name_in_every_encoding() {
     for bytes in encodings(&client_hello(HOST)) {
         assert_eq!(verdict(NAME, &bytes), Ok(()));
-        assert_eq!(verdict(Expected::NoTls, &bytes), Err(Violation::UnexpectedTls));
+        assert_eq!(verdict(ExpectedTls::NoTls, &bytes), Err(SniViolation::UnexpectedTls));
     }
     for bytes in encodings(&client_hello("evil.test")) {
         assert_eq!(verdict(NAME, &bytes), wrong_name());
-        assert_eq!(verdict(Expected::NameIfPresent(HOST), &bytes), wrong_name());
-        assert_eq!(verdict(Expected::Any, &bytes), Ok(()));
+        assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &bytes), wrong_name());
+        assert_eq!(verdict(ExpectedTls::Any, &bytes), Ok(()));
     }
 }
 
@@ -90,16 +90,16 @@ fn checks_name_after_postgres_requests() {
         assert_eq!(verdict(NAME, &[&preamble[..], &good].concat()), Ok(()));
         assert_eq!(verdict(NAME, &[&preamble[..], &evil].concat()), wrong_name());
         assert_eq!(verdict(NAME, &[&preamble[..], b"\0\0\0\x10\0\x03\0\0user\0u\0\0"].concat()), Ok(()));
-        assert_eq!(verdict(Expected::NoTls, &[preamble, good].concat()), Ok(()));
+        assert_eq!(verdict(ExpectedTls::NoTls, &[preamble, good].concat()), Ok(()));
     }
-    assert_eq!(verdict(NAME, &[0, 0, 0, 9, 0x04, 0xd2, 0x16, 0x2f, 0]), Err(Violation::Malformed));
+    assert_eq!(verdict(NAME, &[0, 0, 0, 9, 0x04, 0xd2, 0x16, 0x2f, 0]), Err(SniViolation::Malformed));
 }
 
 #[test]
 fn missing_name_is_opt_in() {
     for bytes in [client_hello("192.0.2.1"), vec![0x80, 28, 1, 3, 5, 0, 3, 0, 0, 0, 16], hello_with(&[])] {
-        assert_eq!(verdict(NAME, &bytes), Err(Violation::NoName));
-        assert_eq!(verdict(Expected::NameIfPresent(HOST), &bytes), Ok(()));
+        assert_eq!(verdict(NAME, &bytes), Err(SniViolation::NoName));
+        assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &bytes), Ok(()));
     }
 }
 
@@ -108,22 +108,22 @@ fn unparsable_hello_is_not_a_missing_name() {
     let hello = client_hello("evil.test");
     let name = memchr::memmem::find(&hello, b"evil.test").expect("a name");
     // Invalid UTF-8, an unknown name type, and a message length that is too short.
-    for (at, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
+    for (offset, byte) in [(name + 4, 0xff), (name - 3, 7), (8, 40)] {
         let mut hello = hello.clone();
-        hello[at] = byte;
-        assert_eq!(verdict(Expected::NameIfPresent(HOST), &hello), Err(Violation::Malformed), "{at}");
+        hello[offset] = byte;
+        assert_eq!(verdict(ExpectedTls::NameIfPresent(HOST), &hello), Err(SniViolation::Malformed), "{offset}");
     }
 }
 
 #[test]
 fn accepts_exactly_one_matching_name() {
-    let (optional, ours, evil) = (Expected::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
+    let (optional, allowed, evil) = (ExpectedTls::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
     assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
     for address in ["169.254.169.254", "::1"] {
-        assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(Violation::WrongName(address.to_owned())));
+        assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(SniViolation::WrongName(address.to_owned())));
     }
-    for lists in [&[&[ours, evil][..]][..], &[&[ours, (7, "x"), evil]], &[&[ours], &[evil]], &[&[]]] {
-        assert_eq!(verdict(optional, &hello_with(lists)), Err(Violation::Malformed), "{lists:?}");
+    for lists in [&[&[allowed, evil][..]][..], &[&[allowed, (7, "x"), evil]], &[&[allowed], &[evil]], &[&[]]] {
+        assert_eq!(verdict(optional, &hello_with(lists)), Err(SniViolation::Malformed), "{lists:?}");
     }
 }
 
@@ -131,12 +131,12 @@ fn accepts_exactly_one_matching_name() {
 fn rejects_unfinished_hello() {
     let hello = client_hello("evil.test");
     let start = record(HANDSHAKE, &hello[5..hello.len() - 1]);
-    assert_eq!(verdict(NAME, &[&start[..], b"junk"].concat()), Err(Violation::Malformed));
-    let mut tracker = Tracker::new(NAME);
-    assert_eq!((tracker.client_sent(&start), tracker.client_closed()), (Ok(()), Err(Violation::Malformed)));
-    assert_eq!(verdict(NAME, &[start, WARNING.repeat(20_000)].concat()), Err(Violation::TooLong));
+    assert_eq!(verdict(NAME, &[&start[..], b"junk"].concat()), Err(SniViolation::Malformed));
+    let mut tracker = SniTracker::new(NAME);
+    assert_eq!((tracker.client_sent(&start), tracker.client_closed()), (Ok(()), Err(SniViolation::Malformed)));
+    assert_eq!(verdict(NAME, &[start, WARNING.repeat(20_000)].concat()), Err(SniViolation::TooLong));
     let huge = [&[CLIENT_HELLO, 0xff, 0, 0][..], &hello[9..]].concat();
-    assert_eq!(verdict(NAME, &record(HANDSHAKE, &huge)), Err(Violation::TooLong));
+    assert_eq!(verdict(NAME, &record(HANDSHAKE, &huge)), Err(SniViolation::TooLong));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn forwards_mongodb_hello_of_any_length() {
         let mut message = [length, request_id, 0, 2004, 0].map(u32::to_le_bytes).concat();
         message.extend(b"admin.$cmd\0\0\0\0\0\xff\xff\xff\xff\0\0\0\0\x10ismaster\0\x01\0\0\0");
         message.resize(usize::try_from(length).expect("small"), b'a');
-        assert_eq!(verdict(Expected::NoTls, &message), Ok(()), "{length} {request_id}");
+        assert_eq!(verdict(ExpectedTls::NoTls, &message), Ok(()), "{length} {request_id}");
     }
 }
 
@@ -170,12 +170,12 @@ fn checks_second_hello() {
 
 #[test]
 fn only_retry_request_prolongs_tracking() {
-    for (random, is_retry) in [(RETRY, true), ([7; 32], false)] {
+    for (random, is_retry) in [(HELLO_RETRY_RANDOM, true), ([7; 32], false)] {
         let reply = record(HANDSHAKE, &server_hello(random));
         let requested = [&record(HANDSHAKE, &HELLO_REQUEST)[..], &reply].concat();
         for reply in [fragmented(&reply, 20), [&WARNING[..], &reply].concat(), [b"NS", &reply[..]].concat(), requested]
         {
-            let mut tracker = Tracker::new(NAME);
+            let mut tracker = SniTracker::new(NAME);
             tracker.server_sent(b"220 a banner before the ClientHello\r\n");
             assert_eq!(tracker.client_sent(&client_hello(HOST)), Ok(()));
             reply.chunks(1).for_each(|byte| tracker.server_sent(byte));
@@ -195,11 +195,11 @@ proptest! {
         record_size in 1..600usize,
     ) {
         let mut bytes = fragmented(&client_hello(HOST), record_size);
-        for (at, byte) in edits {
-            *at.get_mut(&mut bytes) = byte;
+        for (offset, byte) in edits {
+            *offset.get_mut(&mut bytes) = byte;
         }
         let [bytewise, whole] = [1, bytes.len()].map(|size| {
-            let mut tracker = Tracker::new(NAME);
+            let mut tracker = SniTracker::new(NAME);
             bytes.chunks(size).try_for_each(|read| tracker.client_sent(read))
         });
         prop_assert_eq!(bytewise, whole);

@@ -9,25 +9,25 @@ use std::time::Instant;
 
 /// Which budget ran out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flood {
+pub enum FloodKind {
     /// SETTINGS.
     Settings,
     /// RST_STREAM: streams opened and given up (CVE-2023-44487, also at a pace that the library lets pass).
     Resets,
     /// HEADERS of answers: interim ones without end.
-    Heads,
+    Headers,
     /// PING, PRIORITY, WINDOW_UPDATE, DATA of no bytes, frames that nobody knows.
     Control,
 }
 
-impl Flood {
+impl FloodKind {
     /// The name in audit records.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Settings => "settings_flood",
             Self::Resets => "reset_flood",
-            Self::Heads => "heads_flood",
+            Self::Headers => "heads_flood",
             Self::Control => "control_flood",
         }
     }
@@ -35,7 +35,7 @@ impl Flood {
 
 /// Which end of the connection the peer is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Peer {
+pub enum PeerRole {
     /// A caller: it begins with the preface.
     Client,
     /// An app.
@@ -44,19 +44,19 @@ pub enum Peer {
 
 /// How the library turned a stream away that never became a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamRefusal {
+pub enum StreamRejection {
     /// By a reset with this code.
     Reset(u32),
     /// By an answer of its own, which it has for heads that are too large.
-    Answered,
+    Responded,
 }
 
-const PREFACE: usize = 24;
-const HEAD: usize = 9;
+const PREFACE_LEN: usize = 24;
+const FRAME_HEADER_LEN: usize = 9;
 /// Length of a RST_STREAM: the head and the code.
-const RESET: usize = 13;
+const RST_STREAM_LEN: usize = 13;
 /// Most streams remembered: callers' that are no requests yet, and apps' ended ones. Far more than may be open.
-const UNSEEN: usize = 1024;
+const MAX_TRACKED_STREAMS: usize = 1024;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -80,49 +80,49 @@ const CONTROL_PER_SECOND: u32 = 100;
 /// path send a PING with it.
 const CONTROL_PER_PAYLOAD: u32 = 4;
 /// Heads of an answer: 16 interim ones, its own, its trailers. What HTTP/1 may have as well.
-const HEADS_PER_REQUEST: u32 = 18;
+const HEADERS_PER_REQUEST: u32 = 18;
 
 /// Follows one connection.
 #[derive(Debug)]
-pub struct Frames {
-    peer: Peer,
-    received: Follower,
-    sent: Follower,
-    settings: Bucket,
-    resets: Bucket,
-    control: Bucket,
-    heads: u32,
+pub struct FrameTracker {
+    peer: PeerRole,
+    received: FrameScanner,
+    sent: FrameScanner,
+    settings: TokenBucket,
+    resets: TokenBucket,
+    control: TokenBucket,
+    headers_budget: u32,
     /// The stream whose head comes now.
-    opening: Option<Opening>,
+    pending_headers: Option<PendingHeaders>,
     /// Streams of a caller whose heads are whole and that are no requests yet, in the order in which they came.
-    unseen: VecDeque<u32>,
+    undelivered: VecDeque<u32>,
     /// The last stream that was opened, by whichever end is the client.
-    highest: u32,
+    highest_stream_id: u32,
     /// Streams that the library refused before they became requests.
-    refused: VecDeque<(u32, StreamRefusal)>,
+    rejected: VecDeque<(u32, StreamRejection)>,
     /// Streams whose end an app has sent.
     ended: BTreeSet<u32>,
     /// Streams on which the peer may still send. Only their frames pay for control frames.
     open: BTreeSet<u32>,
 }
 
-impl Frames {
+impl FrameTracker {
     /// A connection on which nothing was said.
     #[must_use]
-    pub fn new(peer: Peer, now: Instant) -> Self {
-        let preface = |from| Follower { left: if from == peer { PREFACE } else { 0 }, ..Follower::default() };
+    pub fn new(peer: PeerRole, now: Instant) -> Self {
+        let preface = |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };
         Self {
             peer,
-            received: preface(Peer::Client),
-            sent: preface(Peer::Server),
-            settings: Bucket::new(SETTINGS_BURST, SETTINGS_PER_SECOND, now),
-            resets: Bucket::new(RESETS_BURST, RESETS_PER_SECOND, now),
-            control: Bucket::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
-            heads: 0,
-            opening: None,
-            unseen: VecDeque::new(),
-            highest: 0,
-            refused: VecDeque::new(),
+            received: preface(PeerRole::Client),
+            sent: preface(PeerRole::Server),
+            settings: TokenBucket::new(SETTINGS_BURST, SETTINGS_PER_SECOND, now),
+            resets: TokenBucket::new(RESETS_BURST, RESETS_PER_SECOND, now),
+            control: TokenBucket::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
+            headers_budget: 0,
+            pending_headers: None,
+            undelivered: VecDeque::new(),
+            highest_stream_id: 0,
+            rejected: VecDeque::new(),
             ended: BTreeSet::new(),
             open: BTreeSet::new(),
         }
@@ -132,74 +132,74 @@ impl Frames {
     ///
     /// # Errors
     /// The budget that ran out.
-    pub fn received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), Flood> {
+    pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodKind> {
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
-            self.open_whole();
+            self.finish_header_block();
             match kind {
-                HEADERS if self.peer == Peer::Client => self.opens(stream, flags),
-                CONTINUATION => self.goes_on(stream, flags),
-                HEADERS | DATA if flags & END_STREAM != 0 => self.ends(stream),
+                HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags),
+                CONTINUATION => self.on_continuation(stream, flags),
+                HEADERS | DATA if flags & END_STREAM != 0 => self.on_end_stream(stream),
                 _ => {}
             }
             let is_open = self.open.contains(&stream);
             if kind == RST_STREAM || (matches!(kind, HEADERS | DATA) && flags & END_STREAM != 0) {
                 self.open.remove(&stream);
             }
-            let paid = match kind {
-                HEADERS if self.peer == Peer::Server => {
-                    self.heads = self.heads.checked_sub(1).ok_or(Flood::Heads)?;
+            let within_budget = match kind {
+                HEADERS if self.peer == PeerRole::Server => {
+                    self.headers_budget = self.headers_budget.checked_sub(1).ok_or(FloodKind::Headers)?;
                     true
                 }
-                HEADERS if is_open => self.control.give(CONTROL_PER_PAYLOAD),
-                DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.give(CONTROL_PER_PAYLOAD),
+                HEADERS if is_open => self.control.refill(CONTROL_PER_PAYLOAD),
+                DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.refill(CONTROL_PER_PAYLOAD),
                 // A whole window of data may be in flight when a stream is reset.
                 DATA if length > 0 => true,
-                SETTINGS if flags & ACK == 0 => self.settings.take(now).then_some(true).ok_or(Flood::Settings)?,
-                RST_STREAM => self.resets.take(now).then_some(true).ok_or(Flood::Resets)?,
-                _ => self.control.take(now),
+                SETTINGS if flags & ACK == 0 => self.settings.try_acquire(now).then_some(true).ok_or(FloodKind::Settings)?,
+                RST_STREAM => self.resets.try_acquire(now).then_some(true).ok_or(FloodKind::Resets)?,
+                _ => self.control.try_acquire(now),
             };
-            if !paid {
-                return Err(Flood::Control);
+            if !within_budget {
+                return Err(FloodKind::Control);
             }
         }
-        if self.received.left == 0 {
-            self.open_whole();
+        if self.received.remaining == 0 {
+            self.finish_header_block();
         }
         Ok(())
     }
 
     /// Bytes to the peer. True: they refuse a stream that was no request yet.
-    pub fn sent(&mut self, mut bytes: &[u8]) -> bool {
-        let before = self.refused.len();
+    pub fn on_sent(&mut self, mut bytes: &[u8]) -> bool {
+        let before = self.rejected.len();
         while let Some(Frame { kind, stream, code, .. }) = self.sent.next(&mut bytes) {
-            let turned = match kind {
-                RST_STREAM => Some(StreamRefusal::Reset(code)),
-                HEADERS if self.peer == Peer::Client => Some(StreamRefusal::Answered),
+            let rejection = match kind {
+                RST_STREAM => Some(StreamRejection::Reset(code)),
+                HEADERS if self.peer == PeerRole::Client => Some(StreamRejection::Responded),
                 _ => None,
             };
-            if let Some(turned) = turned.filter(|_| self.is_unseen(stream)) {
-                self.refused.push_back((stream, turned));
+            if let Some(rejection) = rejection.filter(|_| self.take_undelivered(stream)) {
+                self.rejected.push_back((stream, rejection));
             }
             if matches!(kind, DATA | HEADERS) {
-                self.control.give(CONTROL_PER_PAYLOAD);
+                self.control.refill(CONTROL_PER_PAYLOAD);
             }
             if kind == RST_STREAM {
                 self.open.remove(&stream);
             }
-            if kind == HEADERS && self.peer == Peer::Server {
+            if kind == HEADERS && self.peer == PeerRole::Server {
                 self.track(stream);
                 // Each request allows one reset: an app may end every call early.
-                self.resets.give(1);
-                self.heads = self.heads.saturating_add(HEADS_PER_REQUEST);
+                self.resets.refill(1);
+                self.headers_budget = self.headers_budget.saturating_add(HEADERS_PER_REQUEST);
             }
         }
-        self.refused.len() > before
+        self.rejected.len() > before
     }
 
     /// The last stream that was opened; 0: none.
     #[must_use]
-    pub fn highest(&self) -> u32 {
-        self.highest
+    pub fn highest_stream_id(&self) -> u32 {
+        self.highest_stream_id
     }
 
     /// Whether an app has sent the end of this stream. The library forgets it when a reset follows.
@@ -213,73 +213,73 @@ impl Frames {
         self.ended.remove(&stream);
     }
 
-    fn ends(&mut self, stream: u32) {
-        if self.peer == Peer::Server {
+    fn on_end_stream(&mut self, stream: u32) {
+        if self.peer == PeerRole::Server {
             self.ended.insert(stream);
-            if self.ended.len() > UNSEEN {
+            if self.ended.len() > MAX_TRACKED_STREAMS {
                 self.ended.pop_first();
             }
         }
     }
 
     /// Notes that a stream of the caller has become a request, which has a record of its own.
-    pub fn seen(&mut self, stream: u32) {
-        self.unseen.retain(|unseen| *unseen != stream);
-        self.refused.retain(|(refused, _)| *refused != stream);
+    pub fn mark_delivered(&mut self, stream: u32) {
+        self.undelivered.retain(|id| *id != stream);
+        self.rejected.retain(|(id, _)| *id != stream);
     }
 
     /// How the library turned away a stream that never became a request, each once.
-    pub fn refused(&mut self) -> Option<StreamRefusal> {
-        self.refused.pop_front().map(|(_, turned)| turned)
+    pub fn pop_rejection(&mut self) -> Option<StreamRejection> {
+        self.rejected.pop_front().map(|(_, rejection)| rejection)
     }
 
     /// A stream that never became a request and was not refused, each once. To be asked when the connection is over:
     /// the caller is told nothing any more.
-    pub fn dropped(&mut self) -> Option<u32> {
-        self.unseen.pop_front()
+    pub fn pop_dropped(&mut self) -> Option<u32> {
+        self.undelivered.pop_front()
     }
 
-    fn opens(&mut self, stream: u32, flags: u8) {
+    fn on_client_headers(&mut self, stream: u32, flags: u8) {
         // Otherwise these are trailers.
         if self.track(stream) {
-            self.opening = Some(Opening { stream, is_last: flags & END_HEADERS != 0 });
+            self.pending_headers = Some(PendingHeaders { stream, is_last: flags & END_HEADERS != 0 });
         }
     }
 
     /// Records the stream of a HEADERS frame from the client, and returns whether it is new.
     fn track(&mut self, stream: u32) -> bool {
-        let is_new = stream > self.highest;
-        if is_new && self.open.len() < UNSEEN {
+        let is_new = stream > self.highest_stream_id;
+        if is_new && self.open.len() < MAX_TRACKED_STREAMS {
             self.open.insert(stream);
         }
-        self.highest = self.highest.max(stream);
+        self.highest_stream_id = self.highest_stream_id.max(stream);
         is_new
     }
 
-    fn goes_on(&mut self, stream: u32, flags: u8) {
-        if let Some(opening) = self.opening.as_mut().filter(|opening| opening.stream == stream) {
-            opening.is_last = flags & END_HEADERS != 0;
+    fn on_continuation(&mut self, stream: u32, flags: u8) {
+        if let Some(pending_headers) = self.pending_headers.as_mut().filter(|pending_headers| pending_headers.stream == stream) {
+            pending_headers.is_last = flags & END_HEADERS != 0;
         }
     }
 
     /// The frame before is whole. If it was the last of a head, so is that.
-    fn open_whole(&mut self) {
-        let Some(Opening { stream, .. }) = self.opening.take_if(|opening| opening.is_last) else { return };
-        if self.unseen.len() == UNSEEN {
-            self.unseen.pop_front();
+    fn finish_header_block(&mut self) {
+        let Some(PendingHeaders { stream, .. }) = self.pending_headers.take_if(|pending_headers| pending_headers.is_last) else { return };
+        if self.undelivered.len() == MAX_TRACKED_STREAMS {
+            self.undelivered.pop_front();
         }
-        self.unseen.push_back(stream);
+        self.undelivered.push_back(stream);
     }
 
-    fn is_unseen(&mut self, stream: u32) -> bool {
-        let at = self.unseen.iter().position(|unseen| *unseen == stream);
-        at.and_then(|at| self.unseen.remove(at)).is_some()
+    fn take_undelivered(&mut self, stream: u32) -> bool {
+        let index = self.undelivered.iter().position(|id| *id == stream);
+        index.and_then(|index| self.undelivered.remove(index)).is_some()
     }
 }
 
 /// A head whose frames are coming in.
 #[derive(Debug)]
-struct Opening {
+struct PendingHeaders {
     stream: u32,
     /// The current frame ends the head.
     is_last: bool,
@@ -296,74 +296,74 @@ struct Frame {
 
 /// Finds the heads of frames, however they are cut.
 #[derive(Debug, Default)]
-struct Follower {
-    head: [u8; RESET],
+struct FrameScanner {
+    header: [u8; RST_STREAM_LEN],
     filled: usize,
     /// Bytes until the next head.
-    left: usize,
+    remaining: usize,
 }
 
-impl Follower {
+impl FrameScanner {
     /// The next frame whose head is whole.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<Frame> {
-        let skipped = self.left.min(bytes.len());
-        self.left -= skipped;
+        let skipped = self.remaining.min(bytes.len());
+        self.remaining -= skipped;
         *bytes = &bytes[skipped..];
-        self.fill(bytes, HEAD)?;
-        let [high, middle, low, kind, flags, s0, s1, s2, s3, ..] = self.head;
+        self.fill(bytes, FRAME_HEADER_LEN)?;
+        let [high, middle, low, kind, flags, s0, s1, s2, s3, ..] = self.header;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-        let has_code = kind == RST_STREAM && length == RESET - HEAD;
+        let has_code = kind == RST_STREAM && length == RST_STREAM_LEN - FRAME_HEADER_LEN;
         if has_code {
-            self.fill(bytes, RESET)?;
+            self.fill(bytes, RST_STREAM_LEN)?;
         }
-        self.left = if has_code { 0 } else { length };
+        self.remaining = if has_code { 0 } else { length };
         self.filled = 0;
-        let [.., c0, c1, c2, c3] = self.head;
+        let [.., c0, c1, c2, c3] = self.header;
         let code = if has_code { u32::from_be_bytes([c0, c1, c2, c3]) } else { 0 };
         Some(Frame { length, kind, flags, stream: u32::from_be_bytes([s0, s1, s2, s3]) & 0x7fff_ffff, code })
     }
 
-    fn fill(&mut self, bytes: &mut &[u8], wanted: usize) -> Option<()> {
-        let taken = wanted.saturating_sub(self.filled).min(bytes.len());
-        self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
+    fn fill(&mut self, bytes: &mut &[u8], len: usize) -> Option<()> {
+        let taken = len.saturating_sub(self.filled).min(bytes.len());
+        self.header[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
         self.filled += taken;
         *bytes = &bytes[taken..];
-        (self.filled >= wanted).then_some(())
+        (self.filled >= len).then_some(())
     }
 }
 
 /// A budget that fills itself up again.
 #[derive(Debug)]
-struct Bucket {
-    left: u32,
-    most: u32,
+struct TokenBucket {
+    tokens: u32,
+    capacity: u32,
     per_second: u32,
-    last: Instant,
+    last_refill: Instant,
 }
 
-impl Bucket {
-    fn new(most: u32, per_second: u32, now: Instant) -> Self {
-        Self { left: most, most, per_second, last: now }
+impl TokenBucket {
+    fn new(capacity: u32, per_second: u32, now: Instant) -> Self {
+        Self { tokens: capacity, capacity, per_second, last_refill: now }
     }
 
     /// Takes one, if there is one. The clock is looked at only when it looks empty.
-    fn take(&mut self, now: Instant) -> bool {
-        if self.left == 0 {
-            let since = now.saturating_duration_since(self.last);
-            let more = since.as_millis() * u128::from(self.per_second) / 1000;
-            self.give(u32::try_from(more).unwrap_or(u32::MAX));
-            if more > 0 {
-                self.last = now;
+    fn try_acquire(&mut self, now: Instant) -> bool {
+        if self.tokens == 0 {
+            let elapsed = now.saturating_duration_since(self.last_refill);
+            let count = elapsed.as_millis() * u128::from(self.per_second) / 1000;
+            self.refill(u32::try_from(count).unwrap_or(u32::MAX));
+            if count > 0 {
+                self.last_refill = now;
             }
         }
-        let has_one = self.left > 0;
-        self.left = self.left.saturating_sub(1);
-        has_one
+        let acquired = self.tokens > 0;
+        self.tokens = self.tokens.saturating_sub(1);
+        acquired
     }
 
     /// Gives some back, up to the most. Always true.
-    fn give(&mut self, more: u32) -> bool {
-        self.left = self.left.saturating_add(more).min(self.most);
+    fn refill(&mut self, count: u32) -> bool {
+        self.tokens = self.tokens.saturating_add(count).min(self.capacity);
         true
     }
 }

@@ -24,9 +24,9 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::closing::Closing;
-use super::deadline::Deadline;
-use super::{Exchange, Fault, Gate, GateHandle, Inserts, Limits, ReadState, Refusal, refusal_response};
+use super::closing::LingeringClose;
+use super::deadline::LazyTimer;
+use super::{ExchangeTracker, RejectionDiagnostic, Gate, GateHandle, InsertQueue, MessageLimits, ReadState, RejectReason, rejection_response};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -37,49 +37,49 @@ enum Role {
 }
 
 /// Makes the last answer of a refused client, as bytes, and the decision id in it.
-pub type LastAnswer = fn(&Fault) -> (String, Vec<u8>);
+pub type RejectionResponder = fn(&RejectionDiagnostic) -> (String, Vec<u8>);
 
 /// A stream behind a gate. See the module's text.
 #[derive(Debug)]
 pub struct GatedIo<S> {
     inner: S,
     role: Role,
-    exchange: Exchange,
-    limits: Limits,
+    exchange: ExchangeTracker,
+    limits: MessageLimits,
     handle: GateHandle,
     /// Bytes read and not passed on; the first `ready` of them may be.
-    held: BytesMut,
-    ready: usize,
+    read_buf: BytesMut,
+    released: usize,
     /// Written bytes that begin a head or chunk line whose end is still to come.
-    unseen: BytesMut,
-    inserts: Inserts,
+    unscanned: BytesMut,
+    inserts: InsertQueue,
     /// The part of `inserts` that is being written.
-    inserting: Bytes,
-    head_time: Deadline,
+    current_insert: Bytes,
+    head_timer: LazyTimer,
     /// Runs while nothing is written to a client that has ended its side.
-    silence: Deadline,
+    half_close_timer: LazyTimer,
     /// The peer made no room for what was written last.
-    is_stuck: bool,
-    reader: Option<Waker>,
-    closing: Option<Closing>,
+    write_blocked: bool,
+    read_waker: Option<Waker>,
+    closing: Option<LingeringClose>,
     /// The server takes no more bytes.
-    is_deaf: bool,
+    peer_stopped_reading: bool,
     /// An answer is under way that ends only with the connection.
-    is_open_ended: bool,
-    mark_open_ended: Option<fn(&S, bool)>,
-    last_answer: LastAnswer,
+    is_close_delimited: bool,
+    close_delimited_hook: Option<fn(&S, bool)>,
+    rejection_responder: RejectionResponder,
     /// Bytes that were taken from the writer and go out in another spelling, before anything else.
-    respelled: Bytes,
+    replacement: Bytes,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// Around a stream that a server serves.
-    pub fn server(inner: S, limits: Limits) -> Self {
+    pub fn server(inner: S, limits: MessageLimits) -> Self {
         Self::new(inner, Role::Server, limits)
     }
 
     /// Around a stream that a client opened.
-    pub fn client(inner: S, limits: Limits) -> Self {
+    pub fn client(inner: S, limits: MessageLimits) -> Self {
         Self::new(inner, Role::Client, limits)
     }
 
@@ -87,21 +87,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// answer begins, and with `false` once all of it is written. If the stream ends between the two, it must not look
     /// like an end in good order.
     #[must_use]
-    pub fn marking(self, mark: fn(&S, bool)) -> Self {
-        Self { mark_open_ended: Some(mark), ..self }
+    pub fn with_close_delimited_hook(self, hook: fn(&S, bool)) -> Self {
+        Self { close_delimited_hook: Some(hook), ..self }
     }
 
     /// A refused client is told so by `last_answer`, instead of in general words.
     #[must_use]
-    pub fn answering(self, last_answer: LastAnswer) -> Self {
-        Self { last_answer, ..self }
+    pub fn with_rejection_responder(self, rejection_responder: RejectionResponder) -> Self {
+        Self { rejection_responder, ..self }
     }
 
-    fn new(inner: S, role: Role, limits: Limits) -> Self {
-        let sent = limits.of_what_is_sent();
+    fn new(inner: S, role: Role, limits: MessageLimits) -> Self {
+        let outbound_limits = limits.for_forwarding();
         let exchange = match role {
-            Role::Server => Exchange::with(limits, sent),
-            Role::Client => Exchange::with(sent, limits),
+            Role::Server => ExchangeTracker::with_limits(limits, outbound_limits),
+            Role::Client => ExchangeTracker::with_limits(outbound_limits, limits),
         };
         Self {
             inner,
@@ -109,21 +109,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             exchange,
             limits,
             handle: GateHandle::default(),
-            held: BytesMut::new(),
-            ready: 0,
-            unseen: BytesMut::new(),
-            inserts: Inserts::default(),
-            inserting: Bytes::new(),
-            head_time: Deadline::default(),
-            silence: Deadline::default(),
-            is_stuck: false,
-            reader: None,
+            read_buf: BytesMut::new(),
+            released: 0,
+            unscanned: BytesMut::new(),
+            inserts: InsertQueue::default(),
+            current_insert: Bytes::new(),
+            head_timer: LazyTimer::default(),
+            half_close_timer: LazyTimer::default(),
+            write_blocked: false,
+            read_waker: None,
             closing: None,
-            is_deaf: false,
-            is_open_ended: false,
-            mark_open_ended: None,
-            last_answer: |fault| (String::new(), refusal_response(fault.refusal)),
-            respelled: Bytes::new(),
+            peer_stopped_reading: false,
+            is_close_delimited: false,
+            close_delimited_hook: None,
+            rejection_responder: |diagnostic| (String::new(), rejection_response(diagnostic.reason)),
+            replacement: Bytes::new(),
         }
     }
 
@@ -133,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     }
 
     /// Where the services behind the gate leave what their library cannot send.
-    pub fn inserts(&self) -> Inserts {
+    pub fn inserts(&self) -> InsertQueue {
         self.inserts.clone()
     }
 
@@ -145,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// The stream, and the bytes that were read from it and not passed on: after an accepted CONNECT or upgrade they are
     /// the first bytes of the tunnel.
     pub fn into_parts(self) -> (S, Bytes) {
-        (self.inner, self.held.freeze())
+        (self.inner, self.read_buf.freeze())
     }
 
     /// The stream alone; bytes that were read and not passed on are lost.
@@ -159,176 +159,176 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// # Errors
     /// When this side cannot be closed, or not in time.
     pub async fn close(mut self) -> io::Result<()> {
-        let mut closing = self.closing.take().unwrap_or_else(|| Closing::with_answer(Bytes::new()));
+        let mut closing = self.closing.take().unwrap_or_else(|| LingeringClose::with_response(Bytes::new()));
         std::future::poll_fn(|cx| closing.poll(&mut self.inner, cx)).await
     }
 
     fn inbound(&self) -> &Gate {
         match self.role {
             Role::Server => self.exchange.request_gate(),
-            Role::Client => self.exchange.answer_gate(),
+            Role::Client => self.exchange.response_gate(),
         }
     }
 
     /// Shows inbound bytes to the gate: how many of them may be passed on.
-    fn inspect(exchange: &mut Exchange, role: Role, bytes: &[u8]) -> Result<usize, Refusal> {
+    fn scan(exchange: &mut ExchangeTracker, role: Role, bytes: &[u8]) -> Result<usize, RejectReason> {
         match role {
-            Role::Server => exchange.requests(bytes),
-            Role::Client => exchange.answers(bytes),
+            Role::Server => exchange.scan_requests(bytes),
+            Role::Client => exchange.scan_responses(bytes),
         }
     }
 
-    fn admit(&mut self, bytes: &[u8]) -> Option<usize> {
-        match Self::inspect(&mut self.exchange, self.role, bytes) {
+    fn scan_inbound(&mut self, bytes: &[u8]) -> Option<usize> {
+        match Self::scan(&mut self.exchange, self.role, bytes) {
             Ok(release) => {
-                self.note(release);
+                self.update_state(release);
                 Some(release)
             }
-            Err(refusal) => {
-                self.note_refusal(refusal, bytes);
+            Err(reason) => {
+                self.record_rejection(reason, bytes);
                 None
             }
         }
     }
 
-    fn note(&mut self, release: usize) {
+    fn update_state(&mut self, release: usize) {
         if release > 0 {
-            self.head_time.stop();
+            self.head_timer.stop();
         }
         if !self.exchange.is_reusable() {
-            self.handle.set_spent();
+            self.handle.mark_unusable();
         }
-        self.handle.set_awaits_rest(self.exchange.awaits_rest());
+        self.handle.set_awaits_request_body(self.exchange.awaits_request_body());
     }
 
     /// `bytes` begin with what was refused.
-    fn note_refusal(&mut self, refusal: Refusal, bytes: &[u8]) {
-        if self.handle.refusal().is_some() {
+    fn record_rejection(&mut self, reason: RejectReason, bytes: &[u8]) {
+        if self.handle.rejection().is_some() {
             return;
         }
-        self.handle.set_refusal(refusal);
+        self.handle.set_rejection(reason);
         if self.role == Role::Server {
-            let is_body = self.inbound().refused_in_body();
-            self.handle.set_fault(Fault::of_request(refusal, bytes, is_body, &self.limits));
+            let is_body = self.inbound().rejected_in_body();
+            self.handle.set_diagnostic(RejectionDiagnostic::for_request(reason, bytes, is_body, &self.limits));
         }
     }
 
     /// Writes the end of the ready bytes in the spelling that the reader accepts.
-    fn respell(&mut self) {
-        let Some(respelled) = self.exchange.take_respelled() else { return };
-        let rest = self.held.split_off(self.ready);
-        self.held.truncate(self.ready - respelled.length);
-        self.held.extend_from_slice(&respelled.text);
-        self.ready = self.held.len();
-        self.held.extend_from_slice(&rest);
+    fn apply_replacement(&mut self) {
+        let Some(replacement) = self.exchange.take_replacement() else { return };
+        let rest = self.read_buf.split_off(self.released);
+        self.read_buf.truncate(self.released - replacement.length);
+        self.read_buf.extend_from_slice(&replacement.text);
+        self.released = self.read_buf.len();
+        self.read_buf.extend_from_slice(&rest);
     }
 
     /// Passes on what is released of the held bytes, or says that there is nothing.
-    fn pass_held(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        if self.ready == 0 && !self.held.is_empty() && self.handle.refusal().is_none() {
-            let held = std::mem::take(&mut self.held);
-            self.ready = self.admit(&held).unwrap_or(0);
-            self.held = held;
-            self.respell();
+    fn deliver_buffered(&mut self, buf: &mut ReadBuf<'_>) -> bool {
+        if self.released == 0 && !self.read_buf.is_empty() && self.handle.rejection().is_none() {
+            let read_buf = std::mem::take(&mut self.read_buf);
+            self.released = self.scan_inbound(&read_buf).unwrap_or(0);
+            self.read_buf = read_buf;
+            self.apply_replacement();
         }
-        let count = self.ready.min(buf.remaining());
-        buf.put_slice(&self.held[..count]);
-        self.held.advance(count);
-        self.ready -= count;
-        if self.held.is_empty() {
+        let count = self.released.min(buf.remaining());
+        buf.put_slice(&self.read_buf[..count]);
+        self.read_buf.advance(count);
+        self.released -= count;
+        if self.read_buf.is_empty() {
             // An idle connection holds no buffer.
-            self.held = BytesMut::new();
+            self.read_buf = BytesMut::new();
         }
         count > 0
     }
 
     /// Keeps of the bytes that were read into `buf` behind `before` only what is released; true if that is any.
-    fn sift(&mut self, buf: &mut ReadBuf<'_>, before: usize) -> bool {
+    fn filter_read(&mut self, buf: &mut ReadBuf<'_>, before: usize) -> bool {
         let mut release = 0;
-        if self.held.is_empty() {
-            release = self.admit(&buf.filled()[before..]).unwrap_or(0);
+        if self.read_buf.is_empty() {
+            release = self.scan_inbound(&buf.filled()[before..]).unwrap_or(0);
         }
-        if self.exchange.is_respelled() {
-            self.held.extend_from_slice(&buf.filled()[before..]);
+        if self.exchange.has_replacement() {
+            self.read_buf.extend_from_slice(&buf.filled()[before..]);
             buf.set_filled(before);
-            self.ready = release;
-            self.respell();
-            return self.pass_held(buf);
+            self.released = release;
+            self.apply_replacement();
+            return self.deliver_buffered(buf);
         }
-        self.held.extend_from_slice(&buf.filled()[before + release..]);
+        self.read_buf.extend_from_slice(&buf.filled()[before + release..]);
         buf.set_filled(before + release);
         release > 0
     }
 
     /// What the reader gets when nothing more will come; `None` while more may come.
-    fn end(&mut self, cx: &mut Context<'_>) -> Option<Poll<io::Result<()>>> {
-        let refusal = self.handle.refusal();
-        let over = self.role == Role::Server && self.exchange.read_state() == ReadState::Over;
-        if refusal.is_none() && !over {
+    fn poll_terminal(&mut self, cx: &mut Context<'_>) -> Option<Poll<io::Result<()>>> {
+        let reason = self.handle.rejection();
+        let is_closed = self.role == Role::Server && self.exchange.read_state() == ReadState::Closed;
+        if reason.is_none() && !is_closed {
             return None;
         }
-        if let Some(refusal) = refusal.filter(|_| self.role == Role::Client || self.inbound().refused_in_body()) {
-            return Some(Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, refusal))));
+        if let Some(reason) = reason.filter(|_| self.role == Role::Client || self.inbound().rejected_in_body()) {
+            return Some(Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, reason))));
         }
-        if self.exchange.unanswered() > 0 {
+        if self.exchange.outstanding() > 0 {
             // hyper would give up the requests in progress if it saw the end now.
             return Some(self.park(cx));
         }
-        let (handle, last_answer) = (&self.handle, self.last_answer);
-        let answer = || {
-            let Some(fault) = handle.fault() else { return Bytes::new() };
-            let (id, answer) = last_answer(fault);
-            handle.set_told(id);
-            answer.into()
+        let (handle, rejection_responder) = (&self.handle, self.rejection_responder);
+        let response = || {
+            let Some(diagnostic) = handle.diagnostic() else { return Bytes::new() };
+            let (id, response) = rejection_responder(diagnostic);
+            handle.set_decision_id(id);
+            response.into()
         };
-        let closing = self.closing.get_or_insert_with(|| Closing::with_answer(answer()));
+        let closing = self.closing.get_or_insert_with(|| LingeringClose::with_response(response()));
         // If closing fails, the stream has ended all the same.
         Some(closing.poll(&mut self.inner, cx).map(|_| Ok(())))
     }
 
     fn park(&mut self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        self.reader = Some(cx.waker().clone());
+        self.read_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
     /// Whether the client has to wait for an answer before more of its bytes are read. While the answer to a CONNECT or
     /// an upgrade is due one read stays open, so that a client that goes away is noticed.
-    fn must_wait(&self) -> bool {
+    fn is_read_paused(&self) -> bool {
         self.role == Role::Server
             && self.exchange.read_state() == ReadState::Waiting
-            && !(self.held.is_empty() && self.exchange.request_gate().is_held())
+            && !(self.read_buf.is_empty() && self.exchange.request_gate().is_held())
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.exchange.is_raw() && this.held.is_empty() {
+        if this.exchange.is_raw() && this.read_buf.is_empty() {
             return Pin::new(&mut this.inner).poll_read(cx, buf);
         }
         loop {
-            if this.pass_held(buf) {
+            if this.deliver_buffered(buf) {
                 return Poll::Ready(Ok(()));
             }
-            if let Some(end) = this.end(cx) {
-                return end;
+            if let Some(result) = this.poll_terminal(cx) {
+                return result;
             }
-            if this.must_wait() {
+            if this.is_read_paused() {
                 return this.park(cx);
             }
             if this.inbound().is_held() {
-                this.reader = Some(cx.waker().clone());
+                this.read_waker = Some(cx.waker().clone());
             }
             let before = buf.filled().len();
             match Pin::new(&mut this.inner).poll_read(cx, buf) {
                 Poll::Ready(Ok(())) if buf.filled().len() > before => {
-                    if this.sift(buf, before) {
+                    if this.filter_read(buf, before) {
                         return Poll::Ready(Ok(()));
                     }
                 }
-                Poll::Ready(Ok(())) if this.may_be_waited_for() => return this.poll_end(cx),
-                Poll::Ready(end) => return Poll::Ready(end),
-                Poll::Pending => return this.poll_head_time(cx),
+                Poll::Ready(Ok(())) if this.may_be_half_close() => return this.poll_half_close(cx),
+                Poll::Ready(result) => return Poll::Ready(result),
+                Poll::Pending => return this.poll_head_timeout(cx),
             }
         }
     }

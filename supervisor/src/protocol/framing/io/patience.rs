@@ -10,49 +10,49 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{GatedIo, Refusal, Role};
+use super::{GatedIo, RejectReason, Role};
 
 /// How long an answer may pause behind the end of its caller's side.
-const SILENCE: Duration = Duration::from_secs(1);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// Whether an end that is read now is that of a client which may wait for its answer.
-    pub(super) fn may_be_waited_for(&self) -> bool {
+    pub(super) fn may_be_half_close(&self) -> bool {
         let requests = self.exchange.request_gate();
-        let has_asked = requests.between_messages() && !requests.is_held() && self.held.is_empty();
-        self.role == Role::Server && has_asked && self.exchange.unanswered() > 0
+        let request_complete = requests.between_messages() && !requests.is_held() && self.read_buf.is_empty();
+        self.role == Role::Server && request_complete && self.exchange.outstanding() > 0
     }
 
     /// Keeps the end of such a client from the reader, until nothing was written to it for too long.
-    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.reader = Some(cx.waker().clone());
-        self.silence.start(SILENCE);
-        while self.silence.poll(cx).is_ready() {
-            if !self.is_stuck {
+    pub(super) fn poll_half_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.read_waker = Some(cx.waker().clone());
+        self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
+        while self.half_close_timer.poll(cx).is_ready() {
+            if !self.write_blocked {
                 return Poll::Ready(Ok(()));
             }
             // It takes its answer more slowly than that comes, so it is there.
-            self.silence.stop();
-            self.silence.start(SILENCE);
+            self.half_close_timer.stop();
+            self.half_close_timer.start(HALF_CLOSE_TIMEOUT);
         }
         Poll::Pending
     }
 
     /// Runs the clock of a partial head.
-    pub(super) fn poll_head_time(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.inbound().head_begun(self.held.len()) {
-            self.head_time.stop();
+    pub(super) fn poll_head_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.inbound().has_partial_head(self.read_buf.len()) {
+            self.head_timer.stop();
             return Poll::Pending;
         }
-        self.head_time.start(self.limits.head_time);
-        ready!(self.head_time.poll(cx));
+        self.head_timer.start(self.limits.head_timeout);
+        ready!(self.head_timer.poll(cx));
         match self.role {
-            Role::Server => self.exchange.refuse_requests(Refusal::HeadTimeout),
-            Role::Client => self.exchange.refuse_answers(Refusal::HeadTimeout),
+            Role::Server => self.exchange.reject_requests(RejectReason::HeadTimeout),
+            Role::Client => self.exchange.reject_responses(RejectReason::HeadTimeout),
         }
-        let held = std::mem::take(&mut self.held);
-        self.note_refusal(Refusal::HeadTimeout, &held);
-        self.held = held;
-        self.end(cx).unwrap_or(Poll::Pending)
+        let buffered = std::mem::take(&mut self.read_buf);
+        self.record_rejection(RejectReason::HeadTimeout, &buffered);
+        self.read_buf = buffered;
+        self.poll_terminal(cx).unwrap_or(Poll::Pending)
     }
 }

@@ -21,38 +21,38 @@ use nova_proto::frame;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::side::{LAST_WORDS, Side};
+use super::side::{FLUSH_TIMEOUT, CopySide};
 use super::splice::{self, Pipe};
-use crate::endpoint::bandwidth::Pace;
+use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::Stream;
-use crate::protocol::framing::deadline::Deadline;
+use crate::protocol::framing::deadline::LazyTimer;
 use crate::reason::Reason;
 
 /// A quarter of the CPU per byte of tokio's default of 8 KiB; more gains nothing. With the head of its record it makes 64 KiB.
-const BUFFER: usize = 64 * 1024 - frame::HEAD_LEN;
+const BUFFER_SIZE: usize = 64 * 1024 - frame::HEADER_LEN;
 /// A peer that takes nothing for this long while bytes wait for it is gone.
-const WRITE_DEADLINE: Duration = Duration::from_secs(300);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Who still speaks to a side that takes no more gets so long to read its last words. Many programs do not look for them once
 /// a write has failed, so a reset must not be the first that they notice.
-const LINGER: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 thread_local! {
-    static SHARED: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER]);
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_SIZE]);
 }
 
 /// What a copy must keep to.
-pub struct Bounds {
+pub struct CopyLimits {
     /// From the caller to the callee.
-    pub up: Pace,
+    pub up: BandwidthLimiter,
     /// From the callee to the caller.
-    pub down: Pace,
+    pub down: BandwidthLimiter,
     /// How long both sides may be silent.
     pub idle: Duration,
 }
 
 /// How a copy ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outcome {
+pub struct CopyOutcome {
     /// Bytes from the caller.
     pub from_caller: u64,
     /// Bytes to the caller.
@@ -64,59 +64,59 @@ pub struct Outcome {
 /// Carries bytes both ways, with half-close: the end of one direction ends only that direction.
 ///
 /// What was read of either side already goes first. `cut` resolves to the reason why the copy must end now.
-pub async fn both_ways(
-    mut caller: Side,
-    mut callee: Side,
-    bounds: Bounds,
-    cut: impl Future<Output = Reason>,
-) -> Outcome {
+pub async fn copy_bidirectional(
+    mut caller: CopySide,
+    mut callee: CopySide,
+    limits: CopyLimits,
+    cancel: impl Future<Output = Reason>,
+) -> CopyOutcome {
     let activity = Activity::new();
-    let mut up = OneWay::new(&bounds.up, &activity, std::mem::take(&mut caller.first));
-    let mut down = OneWay::new(&bounds.down, &activity, std::mem::take(&mut callee.first));
+    let mut up = Transfer::new(&limits.up, &activity, std::mem::take(&mut caller.prefix));
+    let mut down = Transfer::new(&limits.down, &activity, std::mem::take(&mut callee.prefix));
     let close = tokio::select! {
         biased;
-        reason = cut => reason,
-        carried = carry(&mut up, &mut down, &mut caller, &mut callee) => closed_by(&carried),
-        () = activity.until_idle(bounds.idle) => Reason::IdleTimeout,
+        reason = cancel => reason,
+        result = transfer(&mut up, &mut down, &mut caller, &mut callee) => close_reason(&result),
+        () = activity.until_idle(limits.idle) => Reason::IdleTimeout,
     };
     let has_delivered = up.has_delivered(&callee) && down.has_delivered(&caller);
     if !has_delivered || caller.is_reset || callee.is_reset {
         tokio::join!(caller.stream.abort(), callee.stream.abort());
     }
-    Outcome { from_caller: up.bytes, to_caller: down.bytes, close }
+    CopyOutcome { from_caller: up.bytes, to_caller: down.bytes, close }
 }
 
 /// Moves bytes until both sides have ended. Fails when one has broken or takes no more, once the other one has got its last words.
-async fn carry(up: &mut OneWay<'_>, down: &mut OneWay<'_>, caller: &mut Side, callee: &mut Side) -> io::Result<()> {
-    let (mut linger, mut unheard, mut moved) = (Deadline::default(), Deadline::default(), 0);
-    let carried = poll_fn(|cx| {
-        let ended = [up.poll(cx, caller, callee)?, down.poll(cx, callee, caller)?];
-        let refused = caller.refused.or(callee.refused).map(io::Error::from);
+async fn transfer(up: &mut Transfer<'_>, down: &mut Transfer<'_>, caller: &mut CopySide, callee: &mut CopySide) -> io::Result<()> {
+    let (mut linger, mut flush_timer, mut last_total) = (LazyTimer::default(), LazyTimer::default(), 0);
+    let result = poll_fn(|cx| {
+        let polls = [up.poll(cx, caller, callee)?, down.poll(cx, callee, caller)?];
+        let write_error = caller.write_error.or(callee.write_error).map(io::Error::from);
         if !(up.has_delivered(callee) && down.has_delivered(caller)) {
-            let Some(refused) = refused else { return Poll::Pending };
-            let sum = up.bytes + down.bytes;
-            if std::mem::replace(&mut moved, sum) != sum || up.activity.held.get() > 0 {
-                unheard.stop();
+            let Some(write_error) = write_error else { return Poll::Pending };
+            let total = up.bytes + down.bytes;
+            if std::mem::replace(&mut last_total, total) != total || up.activity.throttled.get() > 0 {
+                flush_timer.stop();
             }
-            unheard.start(LAST_WORDS);
-            return unheard.poll(cx).map(|()| Err(refused));
+            flush_timer.start(FLUSH_TIMEOUT);
+            return flush_timer.poll(cx).map(|()| Err(write_error));
         }
-        if ended.contains(&Poll::Pending) {
-            linger.start(LINGER);
+        if polls.contains(&Poll::Pending) {
+            linger.start(LINGER_TIMEOUT);
             ready!(linger.poll(cx));
         }
-        Poll::Ready(refused.map_or(Ok(()), Err))
+        Poll::Ready(write_error.map_or(Ok(()), Err))
     })
     .await;
-    if carried.is_err() {
+    if result.is_err() {
         // A reset would take back what is still on its way, and so would an end with input unread.
-        tokio::join!(caller.until_heard(), callee.until_heard());
+        tokio::join!(caller.until_delivered(), callee.until_delivered());
     }
-    carried
+    result
 }
 
-fn closed_by(carried: &io::Result<()>) -> Reason {
-    match carried {
+fn close_reason(result: &io::Result<()>) -> Reason {
+    match result {
         Ok(()) => Reason::Done,
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Reason::IdleTimeout,
         Err(_) => Reason::Reset,
@@ -127,213 +127,213 @@ fn closed_by(carried: &io::Result<()>) -> Reason {
 struct Activity {
     last: Cell<Instant>,
     /// Number of directions that wait for their turn at the endpoint's rate: that is our doing, not silence.
-    held: Cell<u8>,
+    throttled: Cell<u8>,
 }
 
 impl Activity {
     fn new() -> Self {
-        Self { last: Cell::new(Instant::now()), held: Cell::new(0) }
+        Self { last: Cell::new(Instant::now()), throttled: Cell::new(0) }
     }
 
-    fn note(&self) {
+    fn touch(&self) {
         self.last.set(Instant::now());
     }
 
     /// Resolves when nothing has moved for `idle`. There is one timer per connection: bytes only note the time.
     async fn until_idle(&self, idle: Duration) {
         loop {
-            if self.held.get() > 0 {
-                self.note();
+            if self.throttled.get() > 0 {
+                self.touch();
             }
-            let end = self.last.get() + idle;
-            if Instant::now() >= end {
+            let deadline = self.last.get() + idle;
+            if Instant::now() >= deadline {
                 return;
             }
-            tokio::time::sleep_until(end).await;
+            tokio::time::sleep_until(deadline).await;
         }
     }
 }
 
 /// One direction.
-struct OneWay<'a> {
-    pace: &'a Pace,
+struct Transfer<'a> {
+    limiter: &'a BandwidthLimiter,
     activity: &'a Activity,
     /// Read and not sent on yet.
-    kept: Bytes,
+    pending: Bytes,
     /// The pipe that bytes go through while many come and none has to be read.
     pipe: Option<Pipe>,
     /// The pause that the rate asks for before `kept` goes on.
-    pause: Deadline,
-    is_held: bool,
+    delay: LazyTimer,
+    is_throttled: bool,
     /// How long it waits for the receiver.
-    stalled: Deadline,
-    is_unflushed: bool,
-    has_ended: bool,
+    write_timer: LazyTimer,
+    needs_flush: bool,
+    read_eof: bool,
     is_done: bool,
     bytes: u64,
 }
 
-impl<'a> OneWay<'a> {
+impl<'a> Transfer<'a> {
     /// `first` was read already.
-    fn new(pace: &'a Pace, activity: &'a Activity, first: Bytes) -> Self {
-        let mut way = Self {
-            pace,
+    fn new(limiter: &'a BandwidthLimiter, activity: &'a Activity, prefix: Bytes) -> Self {
+        let mut this = Self {
+            limiter,
             activity,
-            kept: Bytes::new(),
+            pending: Bytes::new(),
             pipe: None,
-            pause: Deadline::default(),
-            is_held: false,
-            stalled: Deadline::default(),
-            is_unflushed: false,
-            has_ended: false,
+            delay: LazyTimer::default(),
+            is_throttled: false,
+            write_timer: LazyTimer::default(),
+            needs_flush: false,
+            read_eof: false,
             is_done: false,
             bytes: 0,
         };
-        way.keep(first);
-        way
+        this.enqueue(prefix);
+        this
     }
 
     /// Whether the receiver has all that it will take.
-    fn has_delivered(&self, to: &Side) -> bool {
-        self.is_done || to.refused.is_some()
+    fn has_delivered(&self, to: &CopySide) -> bool {
+        self.is_done || to.write_error.is_some()
     }
 
     /// Moves what can be moved now; ready when this direction has ended.
-    fn poll(&mut self, cx: &mut Context<'_>, from: &mut Side, to: &mut Side) -> Poll<io::Result<()>> {
+    fn poll(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
         while !self.is_done {
-            ready!(self.poll_turn(cx));
-            ready!(self.poll_in_time(cx, from, to))?;
-            if self.has_ended {
+            ready!(self.poll_throttle(cx));
+            ready!(self.poll_send_with_timeout(cx, from, to))?;
+            if self.read_eof {
                 self.is_done = true;
-            } else if let Err(error) = ready!(self.poll_take(cx, from, to)) {
-                if from.refused.is_none() {
+            } else if let Err(error) = ready!(self.poll_recv(cx, from, to)) {
+                if from.write_error.is_none() {
                     return Poll::Ready(Err(error));
                 }
                 // It was known to be gone, and these were its last words.
-                (from.is_reset, self.has_ended) = (true, true);
+                (from.is_reset, self.read_eof) = (true, true);
             }
         }
         Poll::Ready(Ok(()))
     }
 
     /// Waits for the turn of what is kept, at the endpoint's rate.
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        ready!(self.pause.poll_over(cx));
-        if std::mem::take(&mut self.is_held) {
-            self.activity.held.update(|held| held - 1);
-            self.activity.note();
+    fn poll_throttle(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(self.delay.poll_finished(cx));
+        if std::mem::take(&mut self.is_throttled) {
+            self.activity.throttled.update(|throttled| throttled - 1);
+            self.activity.touch();
         }
         Poll::Ready(())
     }
 
     /// Sends what is kept, and then the end if it has come, or forgets it when the receiver takes no more. Fails when that
     /// takes nothing for too long.
-    fn poll_in_time(&mut self, cx: &mut Context<'_>, from: &Side, to: &mut Side) -> Poll<io::Result<()>> {
-        if to.refused.is_none() {
+    fn poll_send_with_timeout(&mut self, cx: &mut Context<'_>, from: &CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
+        if to.write_error.is_none() {
             let Poll::Ready(sent) = self.poll_send(cx, from, &mut to.stream) else {
-                self.stalled.start(WRITE_DEADLINE);
-                return self.stalled.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
+                self.write_timer.start(WRITE_TIMEOUT);
+                return self.write_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
             };
-            self.stalled.stop();
+            self.write_timer.stop();
             if let Err(error) = sent {
-                to.refuse(&error);
+                to.on_write_error(&error);
             }
         }
-        if to.refused.is_some() {
-            (self.kept, self.pipe) = (Bytes::new(), None);
+        if to.write_error.is_some() {
+            (self.pending, self.pipe) = (Bytes::new(), None);
         }
         Poll::Ready(Ok(()))
     }
 
-    fn poll_send(&mut self, cx: &mut Context<'_>, from: &Side, to: &mut Stream) -> Poll<io::Result<()>> {
-        while !self.kept.is_empty() {
-            let written = ready!(poll_write(cx, to, &self.kept))?;
-            self.kept.advance(written);
-            self.has_sent(written);
+    fn poll_send(&mut self, cx: &mut Context<'_>, from: &CopySide, to: &mut Stream) -> Poll<io::Result<()>> {
+        while !self.pending.is_empty() {
+            let written = ready!(poll_write(cx, to, &self.pending))?;
+            self.pending.advance(written);
+            self.record_written(written);
         }
         // An empty piece would keep the whole buffer that it was cut from.
-        self.kept = Bytes::new();
+        self.pending = Bytes::new();
         while let Some(pipe) = self.pipe.as_mut().filter(|pipe| !pipe.is_empty()) {
             let written = ready!(pipe.poll_drain(cx, to))?;
-            self.has_sent(written);
+            self.record_written(written);
         }
-        if self.is_unflushed {
+        if self.needs_flush {
             ready!(Pin::new(&mut *to).poll_flush(cx))?;
-            self.is_unflushed = false;
+            self.needs_flush = false;
         }
-        if self.has_ended && !from.is_reset {
+        if self.read_eof && !from.is_reset {
             ready!(Pin::new(to).poll_shutdown(cx))?;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Takes what the source has now, and fails when that does.
-    fn poll_take(&mut self, cx: &mut Context<'_>, from: &mut Side, to: &mut Side) -> Poll<io::Result<()>> {
-        let Some(pipe) = self.pipe.as_mut().filter(|_| self.pace.piece().is_none()) else {
+    fn poll_recv(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
+        let Some(pipe) = self.pipe.as_mut().filter(|_| self.limiter.chunk_size().is_none()) else {
             self.pipe = None;
-            return SHARED.with_borrow_mut(|buffer| self.poll_move(cx, from, to, buffer));
+            return READ_BUFFER.with_borrow_mut(|buffer| self.poll_copy(cx, from, to, buffer));
         };
         let Poll::Ready(filled) = pipe.poll_fill(cx, &from.stream, &to.stream) else {
             self.pipe = None;
             return Poll::Pending;
         };
-        self.activity.note();
-        self.has_ended = filled? == 0;
+        self.activity.touch();
+        self.read_eof = filled? == 0;
         Poll::Ready(Ok(()))
     }
 
     /// One read and, right away, one write.
-    fn poll_move(
+    fn poll_copy(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut Side,
-        to: &mut Side,
+        from: &mut CopySide,
+        to: &mut CopySide,
         buffer: &mut [u8],
     ) -> Poll<io::Result<()>> {
-        let piece = self.pace.piece();
-        let most = piece.map_or(buffer.len(), |piece| piece.min(buffer.len()));
-        let mut read = ReadBuf::new(&mut buffer[..most]);
+        let max_chunk = self.limiter.chunk_size();
+        let max_len = max_chunk.map_or(buffer.len(), |max_chunk| max_chunk.min(buffer.len()));
+        let mut read = ReadBuf::new(&mut buffer[..max_len]);
         ready!(Pin::new(&mut from.stream).poll_read(cx, &mut read))?;
-        self.activity.note();
+        self.activity.touch();
         let bytes = read.filled();
-        self.has_ended = bytes.is_empty();
-        if bytes.len() == BUFFER && splice::is_possible(&from.stream, &to.stream) {
-            self.pipe = Pipe::take();
+        self.read_eof = bytes.is_empty();
+        if bytes.len() == BUFFER_SIZE && splice::can_splice(&from.stream, &to.stream) {
+            self.pipe = Pipe::acquire();
         }
         let mut written = 0;
-        if piece.is_none()
+        if max_chunk.is_none()
             && !bytes.is_empty()
-            && to.refused.is_none()
-            && let Poll::Ready(taken) = poll_write(cx, &mut to.stream, bytes)
+            && to.write_error.is_none()
+            && let Poll::Ready(result) = poll_write(cx, &mut to.stream, bytes)
         {
-            match taken {
-                Ok(taken) => written = taken,
-                Err(error) => to.refuse(&error),
+            match result {
+                Ok(len) => written = len,
+                Err(error) => to.on_write_error(&error),
             }
-            self.has_sent(written);
+            self.record_written(written);
         }
         if written < bytes.len() {
-            self.keep(Bytes::copy_from_slice(&bytes[written..]));
+            self.enqueue(Bytes::copy_from_slice(&bytes[written..]));
         }
         Poll::Ready(Ok(()))
     }
 
     /// Keeps the bytes that go next, and charges them to the endpoint's rate.
-    fn keep(&mut self, bytes: Bytes) {
-        let is_limited = self.pace.piece().is_some() && !bytes.is_empty();
-        let wait = if is_limited { self.pace.charge(bytes.len()) } else { Duration::ZERO };
+    fn enqueue(&mut self, bytes: Bytes) {
+        let is_limited = self.limiter.chunk_size().is_some() && !bytes.is_empty();
+        let wait = if is_limited { self.limiter.charge(bytes.len()) } else { Duration::ZERO };
         if !wait.is_zero() {
-            self.pause.start(wait);
-            self.is_held = true;
-            self.activity.held.update(|held| held + 1);
+            self.delay.start(wait);
+            self.is_throttled = true;
+            self.activity.throttled.update(|throttled| throttled + 1);
         }
-        self.kept = bytes;
+        self.pending = bytes;
     }
 
-    fn has_sent(&mut self, bytes: usize) {
-        self.is_unflushed = true;
+    fn record_written(&mut self, bytes: usize) {
+        self.needs_flush = true;
         self.bytes += bytes as u64;
-        self.activity.note();
+        self.activity.touch();
     }
 }
 

@@ -9,25 +9,25 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use nova_model::host::Authority;
 
-use super::carry;
-use super::prepare::note_host;
-use crate::conn::body::ReplyBody;
-use crate::conn::reply::{Form, refusal};
-use crate::conn::{taken_back, until_overdue};
+use super::run_tunnel;
+use super::prepare::record_host_mismatch;
+use crate::conn::body::ResponseBody;
+use crate::conn::reply::{ErrorFormat, error_response};
+use crate::conn::{into_raw_stream, until_close_deadline};
 use crate::limits::memory;
-use crate::proxy::egress::{Guest, tunnel};
-use crate::proxy::serve::Call;
+use crate::proxy::egress::{GuestConnection, tunnel};
+use crate::proxy::serve::CallState;
 use crate::reason::Reason;
 
 /// Decides a CONNECT by its target alone (its Host is ignored), dials, answers, and leaves the tunnel to a task of its own.
-pub(super) async fn handle(guest: &Rc<Guest>, request: Request<Incoming>, call: &Call) -> Response<ReplyBody> {
-    let mut record = guest.record();
-    record.request("CONNECT", "");
+pub(super) async fn handle(guest: &Rc<GuestConnection>, request: Request<Incoming>, call: &CallState) -> Response<ResponseBody> {
+    let mut record = guest.open_record();
+    record.set_request("CONNECT", "");
     let target = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
-    let opened = match parse(&target) {
+    let opened = match parse_target(&target) {
         Some((authority, port)) => {
             let opened = tunnel::open(guest, authority.host(), port, &mut record).await;
-            opened.inspect(|_| note_host(request.headers(), &authority, port, &mut record))
+            opened.inspect(|_| record_host_mismatch(request.headers(), &authority, port, &mut record))
         }
         None => {
             record.deny(Reason::BadDestination);
@@ -37,48 +37,48 @@ pub(super) async fn handle(guest: &Rc<Guest>, request: Request<Incoming>, call: 
     let opened = match opened {
         Ok(opened) => opened,
         Err(reason) => {
-            guest.throttle().await;
-            call.keep_unwanted(hyper::upgrade::on(request));
-            return close(refusal(&mut record, reason, Some(&format!("CONNECT {target}")), Form::Problem));
+            guest.throttle_denial().await;
+            call.set_denied_upgrade(hyper::upgrade::on(request));
+            return with_connection_close(error_response(&mut record, reason, Some(&format!("CONNECT {target}")), ErrorFormat::Problem));
         }
     };
-    record.status(200);
+    record.set_status(200);
     let guest = Rc::clone(guest);
     let upgrade = hyper::upgrade::on(request);
-    tokio::task::spawn_local(memory::charged_together(async move {
+    tokio::task::spawn_local(memory::with_current_account(async move {
         let endpoint = Arc::clone(&guest.endpoint);
-        let carrying = async {
-            match taken_back(upgrade).await {
-                Some(caller) => carry(guest, opened, caller, record).await,
+        let tunneling = async {
+            match into_raw_stream(upgrade).await {
+                Some(client) => run_tunnel(guest, opened, client, record).await,
                 // The app went away before the tunnel started.
-                None => record.close(Reason::Aborted),
+                None => record.set_close_reason(Reason::Aborted),
             }
         };
         // Whatever the tunnel waits for, it ends with the endpoint.
         tokio::select! {
             biased;
-            () = carrying => {}
-            () = until_overdue(&endpoint) => {}
+            () = tunneling => {}
+            () = until_close_deadline(&endpoint) => {}
         }
     }));
-    established()
+    established_response()
 }
 
 /// A port is always required: guessing one would decide on something the app did not say.
-fn parse(target: &str) -> Option<(Authority, u16)> {
+fn parse_target(target: &str) -> Option<(Authority, u16)> {
     let authority = Authority::parse(target).ok()?;
     let port = authority.port()?;
     Some((authority, port))
 }
 
-fn established() -> Response<ReplyBody> {
-    let mut response = Response::new(ReplyBody::Text(Full::new(Bytes::new())));
+fn established_response() -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Text(Full::new(Bytes::new())));
     *response.status_mut() = StatusCode::OK;
     response
 }
 
 /// What an app sends after a CONNECT that was refused belongs to the tunnel it wanted, never to a next request.
-fn close(mut response: Response<ReplyBody>) -> Response<ReplyBody> {
+fn with_connection_close(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     response.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
     response
 }

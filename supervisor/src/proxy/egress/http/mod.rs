@@ -13,86 +13,86 @@ use std::sync::Arc;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
 
-use super::tunnel::{self, Inside, Opened};
-use super::{Guest, credential};
+use super::tunnel::{self, TunnelTarget, OpenTunnel};
+use super::{GuestConnection, credential};
 use crate::audit::{AuditSink, Record};
 use crate::authz::{Decider, Permit};
-use crate::conn::body::{Inbound, ReplyBody};
-use crate::conn::{Cut, HttpBounds};
-use crate::credentials::Body;
-use crate::endpoint::quota::Quota;
-use crate::endpoint::{Endpoint, EndpointSpec, Stage};
+use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::{CloseWatcher, HttpLimits};
+use crate::credentials::BodyAction;
+use crate::endpoint::quota::UpstreamQuota;
+use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::flow::Flow;
-use crate::net::stream::{Plaintext, Prefixed, Stream};
-use crate::proxy::copy::Forward;
+use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
+use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve;
-use crate::proxy::serve::{Call, LastNamed, Ready, Side};
+use crate::proxy::serve::{CallState, AuthorityCache, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
 /// What the requests of a connection are allowed to name.
-pub(super) enum Mode {
+pub(super) enum HttpMode {
     /// The proxy port: any destination, in absolute form.
     Proxy,
     /// The egress socket: as the proxy port, in HTTP/2 as well, which clients of `unix://` speak at once, and as a server is asked, since
     /// clients of Unix sockets know no proxies.
     Socket,
     /// Inside a tunnel: the tunnel's destination only.
-    Inside(Inside),
+    Tunnel(TunnelTarget),
 }
 
 /// What is the same for every request of a connection.
 struct Connection {
-    guest: Rc<Guest>,
+    guest: Rc<GuestConnection>,
     /// The workload's id, for decision inputs.
     workload: Arc<str>,
-    mode: Mode,
+    mode: HttpMode,
     /// Proof that the requests come without TLS; none: the supervisor answered the app's TLS.
-    plaintext: Option<Plaintext>,
-    bounds: HttpBounds,
-    quota: Rc<Quota>,
-    last_named: LastNamed,
+    plaintext: Option<PlaintextProof>,
+    limits: HttpLimits,
+    quota: Rc<UpstreamQuota>,
+    authority_cache: AuthorityCache,
     /// The connection came while the endpoint drained. Only its first request is served: the app may need it to finish.
-    is_late: bool,
+    opened_while_draining: bool,
 }
 
 /// Carries an opened tunnel to its end: as bytes, or as the requests inside it.
-pub(super) async fn carry(guest: Rc<Guest>, opened: Opened, caller: Prefixed, record: Record) {
-    if let Some((caller, inside)) = tunnel::carry(&guest, opened, caller, record).await {
+pub(super) async fn run_tunnel(guest: Rc<GuestConnection>, opened: OpenTunnel, client: PrefixedStream, record: Record) {
+    if let Some((client, inside)) = tunnel::run(&guest, opened, client, record).await {
         // Boxed, because the future that serves a CONNECT contains this one.
-        Box::pin(serve(guest, caller, Mode::Inside(inside))).await;
+        Box::pin(serve(guest, client, HttpMode::Tunnel(inside))).await;
     }
 }
 
 /// Serves HTTP until the connection ends, its endpoint closes, or what is on its way is no longer allowed.
-pub(super) async fn serve(guest: Rc<Guest>, stream: Prefixed, mode: Mode) {
-    let cut = Cut::watch(&guest.endpoint, &guest.egress.policy).evictable(guest.endpoint.evictable(None));
-    let bounds = HttpBounds::new(&guest.endpoint, &guest.spec.limits, Flow::FromGuest);
-    let is_late = guest.endpoint.stage() >= Stage::Draining;
+pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mode: HttpMode) {
+    let close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy).with_eviction(guest.endpoint.register_evictable(None));
+    let limits = HttpLimits::new(&guest.endpoint, &guest.spec.limits, Flow::FromGuest);
+    let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
     let connection = Connection {
-        quota: Quota::new(&guest.endpoint),
+        quota: UpstreamQuota::new(&guest.endpoint),
         workload: guest.spec.workload.id.as_str().into(),
-        last_named: LastNamed::default(),
+        authority_cache: AuthorityCache::default(),
         guest,
         mode,
         plaintext: stream.plaintext(),
-        bounds,
-        is_late,
+        limits,
+        opened_while_draining,
     };
-    let end = match connection.mode {
+    let outcome = match connection.mode {
         // Proxies are spoken to in HTTP/1.
-        Mode::Proxy => serve::serve_http1(&connection, stream, cut).await,
-        Mode::Socket | Mode::Inside(_) => serve::serve(&connection, stream, cut).await,
+        HttpMode::Proxy => serve::serve_http1(&connection, stream, close_watcher).await,
+        HttpMode::Socket | HttpMode::Tunnel(_) => serve::serve(&connection, stream, close_watcher).await,
     };
-    connection.guest.ended(end.close);
-    if let Some(refused) = end.refused {
-        let mut record = connection.guest.record();
+    connection.guest.set_close_reason(outcome.reason);
+    if let Some(rejection) = outcome.violation {
+        let mut record = connection.guest.open_record();
         record.deny(Reason::Malformed);
-        refused.note(&mut record);
-        connection.guest.throttle().await;
+        rejection.write_to(&mut record);
+        connection.guest.throttle_denial().await;
     }
 }
 
-impl Side for Connection {
+impl ProxySide for Connection {
     fn endpoint(&self) -> &Arc<Endpoint> {
         &self.guest.endpoint
     }
@@ -101,8 +101,8 @@ impl Side for Connection {
         &self.guest.spec
     }
 
-    fn bounds(&self) -> &HttpBounds {
-        &self.bounds
+    fn limits(&self) -> &HttpLimits {
+        &self.limits
     }
 
     fn flow(&self) -> Flow {
@@ -118,53 +118,53 @@ impl Side for Connection {
     }
 
     /// False if the supervisor answered the app's TLS and the policy now wants that TLS to reach the destination.
-    fn may_go_on(&self) -> bool {
+    fn is_still_allowed(&self) -> bool {
         match &self.mode {
-            Mode::Inside(Inside { host, port }) if self.plaintext.is_none() => {
+            HttpMode::Tunnel(TunnelTarget { host, port }) if self.plaintext.is_none() => {
                 tunnel::is_intercepted(&self.guest, host, *port)
             }
             _ => true,
         }
     }
 
-    fn may_name_a_socket(&self) -> bool {
+    fn allows_socket_authority(&self) -> bool {
         self.is_on_socket()
     }
 
-    fn is_late(&self) -> bool {
-        self.is_late
+    fn accepted_during_drain(&self) -> bool {
+        self.opened_while_draining
     }
 
-    fn record(&self) -> Record {
-        self.guest.record()
+    fn new_record(&self) -> Record {
+        self.guest.open_record()
     }
 
-    fn prepare(&self, request: Request<Inbound>, call: &Call) -> Result<Ready, Box<Response<ReplyBody>>> {
-        self.checked(request, call)
+    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+        self.authorize(request, call)
     }
 
-    async fn answer_locally(
+    async fn respond_locally(
         &self,
         request: Request<Incoming>,
-        call: &Call,
-    ) -> Result<Response<ReplyBody>, Request<Incoming>> {
-        if request.method() == Method::CONNECT && matches!(self.mode, Mode::Proxy | Mode::Socket) {
+        call: &CallState,
+    ) -> Result<Response<ResponseBody>, Request<Incoming>> {
+        if request.method() == Method::CONNECT && matches!(self.mode, HttpMode::Proxy | HttpMode::Socket) {
             return Ok(connect::handle(&self.guest, request, call).await);
         }
         Err(request)
     }
 
-    async fn complete(
+    async fn process_body(
         &self,
         permit: &Permit,
-        forward: Forward,
-        body: Body,
+        forward: ForwardRequest,
+        body: BodyAction,
         record: &mut Record,
-    ) -> Result<Forward, Reason> {
-        credential::complete(&self.guest, permit, forward, body, record).await
+    ) -> Result<ForwardRequest, Reason> {
+        credential::complete_injection(&self.guest, permit, forward, body, record).await
     }
 
-    async fn open(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
-        self.guest.egress.dialer.upstream(permit, &self.guest.endpoint, record).await
+    async fn connect(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
+        self.guest.egress.dialer.connect_upstream(permit, &self.guest.endpoint, record).await
     }
 }

@@ -17,14 +17,14 @@ use nova_engine::input::Input;
 use nova_model::host::Host;
 
 pub(super) use self::inspected::is_intercepted;
-use super::Guest;
+use super::GuestConnection;
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::net::stream::{Prefixed, Stream};
+use crate::net::stream::{PrefixedStream, Stream};
 use crate::reason::Reason;
 
 /// What a tunnel turned out to be.
-pub(super) enum Opened {
+pub(super) enum OpenTunnel {
     /// A rule without an `http` block: bytes are copied.
     Opaque { permit: Permit, upstream: Stream },
     /// Only rules with an `http` block: requests are decided one by one, nothing is dialled yet.
@@ -32,7 +32,7 @@ pub(super) enum Opened {
 }
 
 /// Where the requests inside a tunnel go.
-pub(super) struct Inside {
+pub(super) struct TunnelTarget {
     /// Host of the tunnel.
     pub(super) host: Host,
     /// Port of the tunnel.
@@ -40,33 +40,33 @@ pub(super) struct Inside {
 }
 
 /// Decides and, for an opaque tunnel, dials.
-pub(super) async fn open(guest: &Guest, host: &Host, port: u16, record: &mut Record) -> Result<Opened, Reason> {
-    record.dest(host.as_str(), port);
+pub(super) async fn open(guest: &GuestConnection, host: &Host, port: u16, record: &mut Record) -> Result<OpenTunnel, Reason> {
+    record.set_dest(host.as_str(), port);
     let decider = &guest.egress.decider;
-    let pair = Input::egress_connect(guest.spec.workload.id.as_str(), host, port);
-    let permit = match decider.decide(pair.opaque(), record) {
+    let input = Input::egress_connect(guest.spec.workload.id.as_str(), host, port);
+    let permit = match decider.decide(input.opaque(), record) {
         Ok(permit) => permit,
         Err(Reason::NeedsOpaqueGrant) => {
             // Opens nothing by itself: each request inside is decided before anything is dialled.
-            let may_talk = decider.decide(pair, record)?;
-            let targets = may_talk.policy().egress_targets(guest.spec.workload.id.as_str(), host, port);
+            let connect_permit = decider.decide(input, record)?;
+            let targets = connect_permit.policy().egress_targets(guest.spec.workload.id.as_str(), host, port);
             let (mut to_workload, mut intercept) = (false, false);
             for (_, target) in targets {
                 to_workload |= matches!(target, EgressTarget::Workload { .. });
                 intercept |= target.intercepts();
             }
-            return Ok(Opened::Inspected { host: host.clone(), port, to_workload, intercept });
+            return Ok(OpenTunnel::Inspected { host: host.clone(), port, to_workload, intercept });
         }
         Err(reason) => return Err(reason),
     };
-    guest.serves();
-    let upstream = guest.egress.dialer.upstream(&permit, &guest.endpoint, record).await;
+    guest.mark_active();
+    let upstream = guest.egress.dialer.connect_upstream(&permit, &guest.endpoint, record).await;
     let upstream = upstream.inspect_err(|reason| record.fail(*reason))?;
-    Ok(Opened::Opaque { permit, upstream })
+    Ok(OpenTunnel::Opaque { permit, upstream })
 }
 
 /// As [`open`], for a name that is not checked yet.
-pub(super) async fn open_named(guest: &Guest, name: &str, port: u16, record: &mut Record) -> Result<Opened, Reason> {
+pub(super) async fn open_by_name(guest: &GuestConnection, name: &str, port: u16, record: &mut Record) -> Result<OpenTunnel, Reason> {
     let Ok(host) = Host::parse(name) else {
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
@@ -76,21 +76,21 @@ pub(super) async fn open_named(guest: &Guest, name: &str, port: u16, record: &mu
 
 /// Carries an opaque tunnel to its end. For an inspected tunnel, returns the app's side with at least one byte of
 /// plaintext. `None`: the tunnel is over, and `record` says why.
-pub(super) async fn carry(
-    guest: &Guest,
-    opened: Opened,
-    caller: Prefixed,
+pub(super) async fn run(
+    guest: &GuestConnection,
+    opened: OpenTunnel,
+    client: PrefixedStream,
     mut record: Record,
-) -> Option<(Prefixed, Inside)> {
+) -> Option<(PrefixedStream, TunnelTarget)> {
     match opened {
-        Opened::Opaque { permit, upstream } => {
-            opaque::carry(guest, permit, upstream, caller, record).await;
+        OpenTunnel::Opaque { permit, upstream } => {
+            opaque::run(guest, permit, upstream, client, record).await;
             None
         }
-        Opened::Inspected { host, port, to_workload, intercept } => {
-            let inside = Inside { host, port };
-            let caller = inspected::plaintext(guest, caller, &inside, to_workload, intercept, &mut record).await?;
-            Some((caller, inside))
+        OpenTunnel::Inspected { host, port, to_workload, intercept } => {
+            let destination = TunnelTarget { host, port };
+            let client = inspected::into_plaintext(guest, client, &destination, to_workload, intercept, &mut record).await?;
+            Some((client, destination))
         }
     }
 }

@@ -3,92 +3,92 @@
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
-use super::begin::{Opening, Stopped};
-use super::farewell::farewell;
+use super::begin::{TunnelOpening, OpeningError};
+use super::farewell::close_with_error;
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
-use crate::conn::Cut;
-use crate::endpoint::bandwidth::Pace;
+use crate::conn::CloseWatcher;
+use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
-use crate::net::stream::{Prefixed, Stream};
+use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello;
-use crate::protocol::client_hello::{Expected, Violation};
+use crate::protocol::client_hello::{ExpectedTls, SniViolation};
 use crate::proxy::copy;
-use crate::proxy::copy::Bounds;
-use crate::proxy::egress::Guest;
+use crate::proxy::copy::CopyLimits;
+use crate::proxy::egress::GuestConnection;
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
 /// Carries the tunnel to its end.
-pub(super) async fn carry(guest: &Guest, permit: Permit, upstream: Stream, caller: Prefixed, mut record: Record) {
-    let mut cut = Cut::watch(&guest.endpoint, &guest.egress.policy);
+pub(super) async fn run(guest: &GuestConnection, permit: Permit, upstream: Stream, client: PrefixedStream, mut record: Record) {
+    let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
     record.write_open();
-    let bounds = Bounds {
-        up: Pace::new(&guest.endpoint, Flow::FromGuest),
-        down: Pace::new(&guest.endpoint, Flow::ToGuest),
-        idle: guest.spec.limits.stream_idle,
+    let bounds = CopyLimits {
+        up: BandwidthLimiter::new(&guest.endpoint, Flow::FromGuest),
+        down: BandwidthLimiter::new(&guest.endpoint, Flow::ToGuest),
+        idle: guest.spec.limits.stream_idle_timeout,
     };
     let callee = upstream.callee().cloned();
-    let until_over = async |cut: &mut Cut| {
+    let until_terminated = async |close_watcher: &mut CloseWatcher| {
         tokio::select! {
             biased;
-            reason = until_revoked(cut, &guest.egress.decider, &permit) => reason,
+            reason = until_revoked(close_watcher, &guest.egress.decider, &permit) => reason,
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
-    let mut opening = Opening::new(caller, upstream);
+    let mut opening = TunnelOpening::new(client, upstream);
     let checked = tokio::select! {
         biased;
-        reason = until_over(&mut cut) => Err(Stopped::Closed(reason)),
+        reason = until_terminated(&mut close_watcher) => Err(OpeningError::Closed(reason)),
         checked = opening.check(expected_tls(&permit), &bounds) => checked,
     };
-    record.bytes(opening.from_caller, opening.to_caller);
+    record.add_bytes(opening.from_caller, opening.to_caller);
     match checked {
         Ok(()) => {}
-        Err(Stopped::Refused(violation)) => return refuse(guest, opening, violation, record).await,
-        Err(Stopped::Closed(reason)) => {
-            guest.ended(reason);
-            record.close(reason);
+        Err(OpeningError::Rejected(violation)) => return reject(guest, opening, violation, record).await,
+        Err(OpeningError::Closed(reason)) => {
+            guest.set_close_reason(reason);
+            record.set_close_reason(reason);
             tokio::join!(opening.caller.stream.abort(), opening.callee.stream.abort());
             return;
         }
     }
-    let mut record = record.sent();
-    let outcome = copy::both_ways(opening.caller, opening.callee, bounds, until_over(&mut cut)).await;
-    record.bytes(outcome.from_caller, outcome.to_caller);
-    record.close(outcome.close);
-    guest.ended(outcome.close);
+    let mut record = record.into_sent();
+    let outcome = copy::copy_bidirectional(opening.caller, opening.callee, bounds, until_terminated(&mut close_watcher)).await;
+    record.add_bytes(outcome.from_caller, outcome.to_caller);
+    record.set_close_reason(outcome.close);
+    guest.set_close_reason(outcome.close);
 }
 
-fn expected_tls(permit: &Permit) -> Expected<'_> {
+fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
     let host = permit.input().host().map_or("", Host::as_str);
     match permit.target() {
-        Some(EgressTarget::Workload { .. }) => Expected::NoTls,
-        Some(EgressTarget::Cidr { .. }) => Expected::Any,
-        Some(EgressTarget::External { sni_optional: true, .. }) => Expected::NameIfPresent(host),
-        Some(EgressTarget::External { .. }) | None => Expected::Name(host),
+        Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
+        Some(EgressTarget::Cidr { .. }) => ExpectedTls::Any,
+        Some(EgressTarget::External { sni_optional: true, .. }) => ExpectedTls::NameIfPresent(host),
+        Some(EgressTarget::External { .. }) | None => ExpectedTls::Name(host),
     }
 }
 
 /// Records the violation, tells the client, and closes both sides.
-async fn refuse(guest: &Guest, opening: Opening, violation: Violation, record: Record) {
-    let reason = if violation == Violation::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
-    guest.ended(reason);
-    let mut record = record.tried(opening.from_caller > 0);
-    record.refuse(reason);
+async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniViolation, record: Record) {
+    let reason = if violation == SniViolation::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
+    guest.set_close_reason(reason);
+    let mut record = record.after_attempt(opening.from_caller > 0);
+    record.reject(reason);
     match violation {
-        Violation::UnexpectedTls => {}
-        Violation::WrongName(name) => {
-            record.detail(client_hello::ANOTHER_NAME);
-            record.sni(&name);
+        SniViolation::UnexpectedTls => {}
+        SniViolation::WrongName(name) => {
+            record.set_detail(client_hello::DIFFERENT_SNI);
+            record.set_sni(&name);
         }
-        Violation::NoName => {
-            record.detail(client_hello::NO_NAME);
-            record.fault("the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned());
+        SniViolation::NoName => {
+            record.set_detail(client_hello::NO_SNI);
+            record.set_fault("the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned());
         }
-        Violation::Malformed => record.detail(client_hello::MALFORMED),
-        Violation::TooLong => record.detail(client_hello::TOO_LONG),
+        SniViolation::Malformed => record.set_detail(client_hello::MALFORMED),
+        SniViolation::TooLong => record.set_detail(client_hello::TOO_LONG),
     }
-    record.close(reason);
-    tokio::join!(farewell(opening.caller.stream, reason, &mut record), opening.callee.stream.abort());
+    record.set_close_reason(reason);
+    tokio::join!(close_with_error(opening.caller.stream, reason, &mut record), opening.callee.stream.abort());
 }

@@ -12,22 +12,22 @@ use http::{HeaderValue, Request, Response};
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
 
-use super::origin::Origin;
-use super::token::Bearer;
+use super::origin::ForwardedHeaders;
+use super::token::BearerAuth;
 use super::{Ingress, xfcc};
-use crate::audit::{AuditSink, Kind, Record};
+use crate::audit::{AuditSink, RecordKind, Record};
 use crate::authz::{Decider, Permit};
-use crate::conn::body::{Inbound, ReplyBody};
-use crate::conn::{Caller, HttpBounds, Identified};
-use crate::dial::{Key, Pool, Speaks};
+use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::{Caller, HttpLimits, Identified};
+use crate::dial::{PoolKey, Pool, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
-use crate::endpoint::quota::Quota;
+use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
-use crate::protocol::framing::Limits;
+use crate::protocol::framing::MessageLimits;
 use crate::proxy::serve;
-use crate::proxy::serve::{Call, LastNamed, Ready, Side};
+use crate::proxy::serve::{CallState, AuthorityCache, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
 /// What is the same for every request of a connection, computed once.
@@ -35,19 +35,19 @@ struct Connection<'a> {
     ingress: &'a Ingress,
     endpoint: Arc<Endpoint>,
     spec: Arc<EndpointSpec>,
-    who: Caller,
-    connect: Permit,
-    bearer: Bearer,
+    caller: Caller,
+    connect_permit: Permit,
+    bearer: BearerAuth,
     /// The version of HTTP that the app speaks.
-    speaks: Speaks,
+    protocol: UpstreamProtocol,
     pool: Rc<Pool>,
-    quota: Rc<Quota>,
-    identity: Option<HeaderValue>,
-    origin: Origin,
-    bounds: HttpBounds,
+    quota: Rc<UpstreamQuota>,
+    xfcc: Option<HeaderValue>,
+    origin: ForwardedHeaders,
+    bounds: HttpLimits,
     /// Whether a request was allowed.
     served: Cell<bool>,
-    last_named: LastNamed,
+    authority_cache: AuthorityCache,
 }
 
 /// Serves the connection until it ends, the endpoint closes, or the policy no longer allows it.
@@ -55,46 +55,46 @@ pub(super) async fn serve(
     ingress: &Ingress,
     mut conn: Identified,
     port: &OpenPort,
-    connect: Permit,
+    connect_permit: Permit,
     stream: Stream,
-    speaks: Speaks,
+    protocol: UpstreamProtocol,
 ) {
-    let cut = ingress.watch(&conn, port).evictable(conn.endpoint.evictable(conn.who.addr.map(|addr| addr.ip())));
-    let bounds = HttpBounds::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
+    let close_watcher = ingress.close_watcher(&conn, port).with_eviction(conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip())));
+    let bounds = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
-        pool: pool(ingress, &conn, &connect, speaks, bounds.answer_gate),
-        identity: xfcc::header(&conn),
-        origin: origin(&conn, &connect),
+        pool: pool_for(ingress, &conn, &connect_permit, protocol, bounds.response_head),
+        xfcc: xfcc::header(&conn),
+        origin: origin(&conn, &connect_permit),
         bounds,
-        bearer: Bearer::of(&ingress.known_by.tokens, &conn.spec, &connect),
-        speaks,
+        bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, &connect_permit),
+        protocol,
         ingress,
-        quota: Quota::new(&conn.endpoint),
+        quota: UpstreamQuota::new(&conn.endpoint),
         endpoint: Arc::clone(&conn.endpoint),
         spec: Arc::clone(&conn.spec),
-        who: conn.who.clone(),
-        connect,
+        caller: conn.caller.clone(),
+        connect_permit,
         served: Cell::new(false),
-        last_named: LastNamed::default(),
+        authority_cache: AuthorityCache::default(),
     };
-    let end = serve::serve(&connection, stream.into(), cut).await;
-    conn.record.close(end.close);
+    let outcome = serve::serve(&connection, stream.into(), close_watcher).await;
+    conn.record.set_close_reason(outcome.reason);
     let has_served = connection.served.get();
     if has_served {
-        conn.record.serves();
+        conn.record.mark_served();
     }
-    if let Some(refused) = end.refused {
+    if let Some(rejection) = outcome.violation {
         // No denial if a request was allowed before: that has reached the app.
         if has_served {
             conn.record.fail(Reason::Malformed)
         } else {
             conn.record.deny(Reason::Malformed)
         }
-        refused.note(&mut conn.record);
+        rejection.write_to(&mut conn.record);
     }
 }
 
-impl Side for Connection<'_> {
+impl ProxySide for Connection<'_> {
     fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
@@ -103,11 +103,11 @@ impl Side for Connection<'_> {
         &self.spec
     }
 
-    fn caller(&self) -> Option<SocketAddr> {
-        self.who.addr
+    fn client_addr(&self) -> Option<SocketAddr> {
+        self.caller.addr
     }
 
-    fn bounds(&self) -> &HttpBounds {
+    fn limits(&self) -> &HttpLimits {
         &self.bounds
     }
 
@@ -123,35 +123,35 @@ impl Side for Connection<'_> {
         &self.ingress.audit
     }
 
-    fn may_go_on(&self) -> bool {
-        self.ingress.decider.still_allows(&self.connect)
+    fn is_still_allowed(&self) -> bool {
+        self.ingress.decider.still_allows(&self.connect_permit)
     }
 
-    fn record(&self) -> Record {
-        let (port, number) = self.own_port();
+    fn new_record(&self) -> Record {
+        let (port, number) = self.local_port();
         let mut record = self.open_record();
-        record.dest(port, number);
+        record.set_dest(port, number);
         record
     }
 
-    fn prepare(&self, request: Request<Inbound>, call: &Call) -> Result<Ready, Box<Response<ReplyBody>>> {
-        self.checked(request, call)
+    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
+        self.prepare_request(request, call)
     }
 
-    async fn open(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
-        let dialling = self.ingress.dialer.guest(permit, &self.endpoint, &self.spec, self.who.addr);
-        match dialling.await {
+    async fn connect(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
+        let dial = self.ingress.dialer.connect_guest(permit, &self.endpoint, &self.spec, self.caller.addr);
+        match dial.await {
             Ok((guest, link)) => Ok(Stream::Guest(Box::new(guest), link)),
-            Err(failure) => {
-                record.detail(failure.detail);
-                Err(failure.reason)
+            Err(error) => {
+                record.set_detail(error.detail);
+                Err(error.reason)
             }
         }
     }
 
-    async fn until_outdated(&self, permit: &Permit) -> Reason {
-        match permit.input().token().and_then(|_| self.bearer.last_until()) {
-            Some(end) => Deadline::at(end).reached().await,
+    async fn until_expired(&self, permit: &Permit) -> Reason {
+        match permit.input().token().and_then(|_| self.bearer.token_expiry()) {
+            Some(expiry) => Deadline::at(expiry).reached().await,
             None => std::future::pending().await,
         }
         Reason::TokenInvalid
@@ -160,29 +160,29 @@ impl Side for Connection<'_> {
 
 impl Connection<'_> {
     fn open_record(&self) -> Record {
-        let mut record = Record::open(&self.ingress.audit, Kind::Request, Direction::Ingress, &self.spec);
-        if let Some(peer) = &self.who.identity {
-            record.peer(&peer.label(), peer.ca.as_deref());
+        let mut record = Record::open(&self.ingress.audit, RecordKind::Request, Direction::Ingress, &self.spec);
+        if let Some(peer) = &self.caller.identity {
+            record.set_peer(&peer.label(), peer.ca.as_deref());
         }
-        if let Some(addr) = self.who.addr {
-            record.src(addr);
+        if let Some(addr) = self.caller.addr {
+            record.set_src(addr);
         }
         record
     }
 }
 
 /// Connections to the app for this caller. One without an identity shares none: its address may be another's next time.
-fn pool(ingress: &Ingress, conn: &Identified, connect: &Permit, speaks: Speaks, limits: Limits) -> Rc<Pool> {
+fn pool_for(ingress: &Ingress, conn: &Identified, connect_permit: &Permit, protocol: UpstreamProtocol, limits: MessageLimits) -> Rc<Pool> {
     let pools = ingress.dialer.pools();
-    match &conn.who.identity {
-        Some(caller) => pools.get(Key::to_guest(&conn.spec, connect, &caller.cert_sha256, speaks, limits)),
-        None => pools.own((&conn.spec.pod_uid, conn.spec.generation), speaks, limits),
+    match &conn.caller.identity {
+        Some(identity) => pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, protocol, limits)),
+        None => pools.new_private((&conn.spec.pod_uid, conn.spec.generation), protocol, limits),
     }
 }
 
 /// What the app is told about the origin of this caller's requests.
-fn origin(conn: &Identified, connect: &Permit) -> Origin {
-    let port = connect.input().port().and_then(|name| conn.spec.workload.port(name));
-    let is_tls = port.is_some_and(|port| port.mode.terms().tls);
-    Origin::of(&conn.who, is_tls, port.map(|port| port.trusted_proxies.as_slice()).unwrap_or_default())
+fn origin(conn: &Identified, connect_permit: &Permit) -> ForwardedHeaders {
+    let port = connect_permit.input().port().and_then(|name| conn.spec.workload.port(name));
+    let is_tls = port.is_some_and(|port| port.mode.properties().tls);
+    ForwardedHeaders::new(&conn.caller, is_tls, port.map(|port| port.trusted_proxies.as_slice()).unwrap_or_default())
 }

@@ -9,73 +9,73 @@ use nova_model::host::Authority;
 use super::Connection;
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{Inbound, ReplyBody, RequestBody};
+use crate::conn::body::{InboundBody, ResponseBody, RequestBody};
 use crate::conn::canonical_path;
-use crate::conn::reply::{Form, refusal};
-use crate::credentials::Body;
-use crate::dial::Speaks;
+use crate::conn::reply::{ErrorFormat, error_response};
+use crate::credentials::BodyAction;
+use crate::dial::UpstreamProtocol;
 use crate::protocol::headers;
 use crate::protocol::headers::join_cookies;
-use crate::proxy::copy::Forward;
+use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    Call, Named, Ready, asks_for_websocket, body_rules, check_fields, method_override, question, readdress,
+    CallState, ParsedAuthority, PreparedRequest, is_websocket_upgrade, body_rules, check_fields, method_override, request_input, rewrite_target,
 };
 use crate::reason::Reason;
 
 impl Connection<'_> {
     /// Checks, decides and re-makes a request; `Err` is the refusal to answer with. What is decided is what is sent.
-    pub(super) fn checked(&self, request: Request<Inbound>, call: &Call) -> Result<Ready, Box<Response<ReplyBody>>> {
+    pub(super) fn prepare_request(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
-        let form = Form::of(request.headers());
-        let expects = request.headers().contains_key(header::EXPECT);
-        match self.admit(request, call, &mut record) {
+        let format = ErrorFormat::from_headers(request.headers());
+        let has_expect = request.headers().contains_key(header::EXPECT);
+        match self.authorize(request, call, &mut record) {
             Ok((permit, forward)) => {
-                Ok(Ready { permit, forward, body: Body::Pass, record, form, expects, asked: None })
+                Ok(PreparedRequest { permit, forward, body: BodyAction::Pass, record, error_format: format, expects_continue: has_expect, summary: None })
             }
             Err(reason) => {
                 record.deny(reason);
-                Err(Box::new(refusal(&mut record, reason, None, form)))
+                Err(Box::new(error_response(&mut record, reason, None, format)))
             }
         }
     }
 
-    fn admit(&self, request: Request<Inbound>, call: &Call, record: &mut Record) -> Result<(Permit, Forward), Reason> {
+    fn authorize(&self, request: Request<InboundBody>, call: &CallState, record: &mut Record) -> Result<(Permit, ForwardRequest), Reason> {
         let (mut head, body) = request.into_parts();
-        record.request(head.method.as_str(), "");
-        check_fields(&head, &body, &self.bounds.gate, record)?;
-        let named = match self.named(&head, record) {
-            Ok(named) => named,
+        record.set_request(head.method.as_str(), "");
+        check_fields(&head, &body, &self.bounds.request_head, record)?;
+        let authority = match self.request_authority(&head, record) {
+            Ok(authority) => authority,
             Err(reason) => {
-                let (name, number) = self.own_port();
-                record.dest(name, number);
+                let (name, number) = self.local_port();
+                record.set_dest(name, number);
                 return Err(reason);
             }
         };
         // The host that the caller named, and the port that it really called.
-        record.dest(named.authority.host().as_str(), self.own_port().1);
+        record.set_dest(authority.authority.host().as_str(), self.local_port().1);
         let path = canonical_path(&head.method, &head.uri, record)?;
-        record.request(head.method.as_str(), path.path());
-        let upgrades = self.speaks == Speaks::Http1 && asks_for_websocket(&head);
+        record.set_request(head.method.as_str(), path.path());
+        let is_upgrade = self.protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
         let method_override = method_override(&head, record)?;
-        headers::strip_request_headers_but(&mut head.headers, self.origin.vouched());
-        let input = question(self.connect.input(), &head, method_override, &path, upgrades);
-        if upgrades {
+        headers::strip_request_headers_except(&mut head.headers, self.origin.trusted_headers());
+        let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade);
+        if is_upgrade {
             headers::set_websocket(&mut head.headers);
         }
         let permit = self.bearer.decide(self.ingress, &mut head.headers, input, record)?;
-        call.granted(&permit);
+        call.set_permit(&permit);
         self.served.set(true);
-        if let Some(identity) = &self.identity {
+        if let Some(identity) = &self.xfcc {
             head.headers.insert(headers::XFCC, identity.clone());
         }
-        self.origin.say(&mut head.headers);
+        self.origin.apply(&mut head.headers);
         join_cookies(&mut head.headers);
-        readdress(&mut head, named.canonical.clone(), &path)?;
-        let rules = body_rules(&self.bounds, &body, self.speaks);
+        rewrite_target(&mut head, authority.canonical.clone(), &path)?;
+        let rules = body_rules(&self.bounds, &body, self.protocol);
         let (body, meter) = RequestBody::new(body);
-        let body = body.under(rules);
+        let body = body.with_rules(rules);
         let request = Request::from_parts(head, body);
-        let forward = Forward {
+        let forward = ForwardRequest {
             request,
             meter,
             pool: Rc::clone(&self.pool),
@@ -88,32 +88,32 @@ impl Connection<'_> {
 
     /// The one destination that a request names: in its target, in Host, or in both, and then both say the same. A
     /// request of HTTP/1.0 may name none, as health checks of load balancers do: it means the workload.
-    fn named(&self, head: &request::Parts, record: &mut Record) -> Result<Rc<Named>, Reason> {
+    fn request_authority(&self, head: &request::Parts, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
         let uri = &head.uri;
         let target = uri.authority().map(|target| target.as_str());
         let host = head.headers.get(header::HOST);
-        let first = match (host, target) {
-            (Some(host), _) => self.last_named.read(host.as_bytes())?,
-            (None, Some(target)) => return self.last_named.read(target.as_bytes()),
+        let from_host = match (host, target) {
+            (Some(host), _) => self.authority_cache.get_or_parse(host.as_bytes())?,
+            (None, Some(target)) => return self.authority_cache.get_or_parse(target.as_bytes()),
             (None, None) if head.version == Version::HTTP_10 => {
-                return self.last_named.read(self.spec.workload.id.as_str().as_bytes());
+                return self.authority_cache.get_or_parse(self.spec.workload.id.as_str().as_bytes());
             }
             (None, None) => return Err(Reason::BadDestination),
         };
-        let Some(target) = target else { return Ok(first) };
+        let Some(target) = target else { return Ok(from_host) };
         let target = Authority::parse(target).map_err(|_| Reason::BadDestination)?;
-        let default = if uri.scheme() == Some(&Scheme::HTTP) { 80 } else { 443 };
-        let is_same_port = target.port_or(default) == first.authority.port_or(default);
-        if target.host() == first.authority.host() && is_same_port {
-            return Ok(first);
+        let default_port = if uri.scheme() == Some(&Scheme::HTTP) { 80 } else { 443 };
+        let is_same_port = target.port_or(default_port) == from_host.authority.port_or(default_port);
+        if target.host() == from_host.authority.host() && is_same_port {
+            return Ok(from_host);
         }
-        record.detail("authority_mismatch");
+        record.set_detail("authority_mismatch");
         Err(Reason::BadDestination)
     }
 
     /// Name and number of the port that was called.
-    pub(super) fn own_port(&self) -> (&str, u16) {
-        let name = self.connect.input().port().unwrap_or_default();
+    pub(super) fn local_port(&self) -> (&str, u16) {
+        let name = self.connect_permit.input().port().unwrap_or_default();
         let number = self.spec.workload.port(name).map(|port| port.port);
         (name, number.unwrap_or_default())
     }

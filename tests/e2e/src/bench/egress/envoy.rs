@@ -6,63 +6,63 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Hosts, KEPT, LOCKED, PATH};
-use crate::bench::stand::{Proxy, Stand, WORKERS, text};
-use crate::bench::upstream::KEY;
+use super::{Hosts, LARGE_PATH, LOCKED_PATH, ORDERS_PATH};
+use crate::bench::stand::{Proxy, Testbed, WORKERS, path_string};
+use crate::bench::upstream::BEARER_TOKEN;
 
 /// Sockets in the folder of the stand.
-pub(super) const OPEN: &str = "envoy-open.sock";
-pub(super) const SECURED: &str = "envoy-tls.sock";
-pub(super) const KEYED: &str = "envoy-key.sock";
-pub(super) const LOOKING: &str = "envoy-look.sock";
+pub(super) const PLAIN_SOCKET: &str = "envoy-open.sock";
+pub(super) const TLS_SOCKET: &str = "envoy-tls.sock";
+pub(super) const CREDENTIAL_SOCKET: &str = "envoy-key.sock";
+pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 
 /// More connections than are ever opened: its default of 1,024 would be measured instead of the proxy.
-const PLENTY: u32 = 20_000;
+const MAX_CONNECTIONS: u32 = 20_000;
 
 pub(super) fn start(
-    stand: &mut Stand,
+    testbed: &mut Testbed,
     envoy: &Path,
     hosts: &Hosts,
     dns: SocketAddr,
-    over_tcp: SocketAddr,
+    tcp_addr: SocketAddr,
 ) -> anyhow::Result<()> {
-    let dir = stand.dir().to_owned();
+    let dir = testbed.dir().to_owned();
     let file = dir.join("envoy.json");
-    fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns, over_tcp))?)?;
+    fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns, tcp_addr))?)?;
     let argv = [
-        text(envoy),
+        path_string(envoy),
         "--concurrency".into(),
         WORKERS.to_string(),
         "--disable-hot-restart".into(),
         "--log-level".into(),
         "error".into(),
         "-c".into(),
-        text(&file),
+        path_string(&file),
     ];
-    let pid = stand.start("envoy", &argv)?;
-    stand.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
-    for socket in [OPEN, SECURED, KEYED, LOOKING] {
-        stand.wait_for_file(&dir.join(socket))?;
+    let pid = testbed.start("envoy", &argv)?;
+    testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
+    for socket in [PLAIN_SOCKET, TLS_SOCKET, CREDENTIAL_SOCKET, INTERCEPT_SOCKET] {
+        testbed.wait_for_file(&dir.join(socket))?;
     }
-    stand.wait_for_port("envoy", over_tcp)
+    testbed.wait_for_port("envoy", tcp_addr)
 }
 
-fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr, over_tcp: SocketAddr) -> Value {
+fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr, tcp_addr: SocketAddr) -> Value {
     let pipe = |name: &str| json!({"pipe": {"path": dir.join(name)}});
-    let plain = [get(&hosts.plain(), PATH), get(&hosts.plain(), KEPT), connect(&hosts.raw())];
-    let secured = [get(&hosts.secured(), PATH)];
-    let locked = [get(&hosts.keyed(), LOCKED)];
-    let looked = [get(&hosts.looked(), PATH)];
+    let plain_rules = [allow_get(&hosts.plain_host(), ORDERS_PATH), allow_get(&hosts.plain_host(), LARGE_PATH), allow_connect(&hosts.raw_host())];
+    let tls_rules = [allow_get(&hosts.tls_host(), ORDERS_PATH)];
+    let credential_rules = [allow_get(&hosts.credential_host(), LOCKED_PATH)];
+    let intercept_rules = [allow_get(&hosts.intercept_host(), ORDERS_PATH)];
     json!({
         "static_resources": {
             "listeners": [
-                listener("open", &pipe(OPEN), &hcm(&plain, "plain", None), None, dns),
-                listener("tcp", &address(over_tcp), &hcm(&plain, "plain", None), None, dns),
-                listener("tls", &pipe(SECURED), &hcm(&secured, "tls", None), None, dns),
-                listener("key", &pipe(KEYED), &hcm(&locked, "tls", Some(KEY)), None, dns),
-                listener("look", &pipe(LOOKING), &hcm(&looked, "tls", None), Some(server(dir)), dns),
+                listener("open", &pipe(PLAIN_SOCKET), &hcm(&plain_rules, "plain", None), None, dns),
+                listener("tcp", &address(tcp_addr), &hcm(&plain_rules, "plain", None), None, dns),
+                listener("tls", &pipe(TLS_SOCKET), &hcm(&tls_rules, "tls", None), None, dns),
+                listener("key", &pipe(CREDENTIAL_SOCKET), &hcm(&credential_rules, "tls", Some(BEARER_TOKEN)), None, dns),
+                listener("look", &pipe(INTERCEPT_SOCKET), &hcm(&intercept_rules, "tls", None), Some(downstream_tls(dir)), dns),
             ],
-            "clusters": [cluster("plain", dns, None), cluster("tls", dns, Some(client(dir)))],
+            "clusters": [cluster("plain", dns, None), cluster("tls", dns, Some(upstream_tls(dir)))],
         }
     })
 }
@@ -71,14 +71,14 @@ fn address(addr: SocketAddr) -> Value {
     json!({"socket_address": {"address": addr.ip().to_string(), "port_value": addr.port()}})
 }
 
-fn get(authority: &str, path: &str) -> Value {
+fn allow_get(authority: &str, path: &str) -> Value {
     json!({"and_rules": {"rules": [
         header(":authority", authority), header(":method", "GET"),
         {"url_path": {"path": {"prefix": path}}},
     ]}})
 }
 
-fn connect(authority: &str) -> Value {
+fn allow_connect(authority: &str) -> Value {
     json!({"and_rules": {"rules": [header(":authority", authority), header(":method", "CONNECT")]}})
 }
 
@@ -87,12 +87,12 @@ fn header(name: &str, value: &str) -> Value {
 }
 
 /// What is done with requests: where they may go, and what is added to them.
-struct Hcm {
+struct HcmConfig {
     permissions: Vec<Value>,
     virtual_host: Value,
 }
 
-fn hcm(permissions: &[Value], cluster: &str, key: Option<&str>) -> Hcm {
+fn hcm(permissions: &[Value], cluster: &str, key: Option<&str>) -> HcmConfig {
     let mut virtual_host = json!({"name": "all", "domains": ["*"], "routes": [
         {"match": {"connect_matcher": {}}, "route": {
             "cluster": cluster, "timeout": "0s",
@@ -106,10 +106,10 @@ fn hcm(permissions: &[Value], cluster: &str, key: Option<&str>) -> Hcm {
             "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
         }]);
     }
-    Hcm { permissions: permissions.to_vec(), virtual_host }
+    HcmConfig { permissions: permissions.to_vec(), virtual_host }
 }
 
-fn listener(name: &str, address: &Value, hcm: &Hcm, tls: Option<Value>, dns: SocketAddr) -> Value {
+fn listener(name: &str, address: &Value, hcm: &HcmConfig, tls: Option<Value>, dns: SocketAddr) -> Value {
     let manager = json!({
         "@type": "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": name,
@@ -125,7 +125,7 @@ fn listener(name: &str, address: &Value, hcm: &Hcm, tls: Option<Value>, dns: Soc
             }},
             {"name": "envoy.filters.http.dynamic_forward_proxy", "typed_config": {
                 "@type": "type.googleapis.com/envoy.extensions.filters.http.dynamic_forward_proxy.v3.FilterConfig",
-                "dns_cache_config": names(dns),
+                "dns_cache_config": dns_cache_config(dns),
             }},
             {"name": "envoy.filters.http.router", "typed_config": {
                 "@type": "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router",
@@ -142,14 +142,14 @@ fn listener(name: &str, address: &Value, hcm: &Hcm, tls: Option<Value>, dns: Soc
 }
 
 fn cluster(name: &str, dns: SocketAddr, tls: Option<Value>) -> Value {
-    let thresholds = json!([{"max_connections": PLENTY, "max_pending_requests": PLENTY, "max_requests": PLENTY}]);
+    let thresholds = json!([{"max_connections": MAX_CONNECTIONS, "max_pending_requests": MAX_CONNECTIONS, "max_requests": MAX_CONNECTIONS}]);
     let mut cluster = json!({
         "name": name,
         "lb_policy": "CLUSTER_PROVIDED",
         "circuit_breakers": {"thresholds": thresholds},
         "cluster_type": {"name": "envoy.clusters.dynamic_forward_proxy", "typed_config": {
             "@type": "type.googleapis.com/envoy.extensions.clusters.dynamic_forward_proxy.v3.ClusterConfig",
-            "dns_cache_config": names(dns),
+            "dns_cache_config": dns_cache_config(dns),
         }},
     });
     if let Some(tls) = tls {
@@ -166,7 +166,7 @@ fn cluster(name: &str, dns: SocketAddr, tls: Option<Value>) -> Value {
 }
 
 /// One cache of names, by the same server that the supervisor asks.
-fn names(dns: SocketAddr) -> Value {
+fn dns_cache_config(dns: SocketAddr) -> Value {
     json!({
         "name": "names",
         "dns_lookup_family": "V4_ONLY",
@@ -178,11 +178,11 @@ fn names(dns: SocketAddr) -> Value {
     })
 }
 
-fn server(dir: &Path) -> Value {
+fn downstream_tls(dir: &Path) -> Value {
     json!({"name": "envoy.transport_sockets.tls", "typed_config": {
         "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext",
         "common_tls_context": {
-            "tls_params": only_tls13(),
+            "tls_params": tls13_only(),
             "alpn_protocols": ["http/1.1"],
             "tls_certificates": [{
                 "certificate_chain": {"filename": dir.join("web.pem")},
@@ -192,17 +192,17 @@ fn server(dir: &Path) -> Value {
     }})
 }
 
-fn client(dir: &Path) -> Value {
+fn upstream_tls(dir: &Path) -> Value {
     json!({"name": "envoy.transport_sockets.tls", "typed_config": {
         "@type": "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
         "common_tls_context": {
-            "tls_params": only_tls13(),
+            "tls_params": tls13_only(),
             "alpn_protocols": ["http/1.1"],
             "validation_context": {"trusted_ca": {"filename": dir.join("web-ca.pem")}},
         },
     }})
 }
 
-fn only_tls13() -> Value {
+fn tls13_only() -> Value {
     json!({"tls_minimum_protocol_version": "TLSv1_3", "tls_maximum_protocol_version": "TLSv1_3"})
 }

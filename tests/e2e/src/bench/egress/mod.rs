@@ -19,12 +19,12 @@ use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio_rustls::TlsConnector;
 
-use super::call::{Call, Link, Tunnel};
-use super::caller::Caller;
-use super::case::{Case, Pattern, Refused, Row};
+use super::call::{Target, Transport, Tunnel};
+use super::caller::Client;
+use super::case::{Case, Pattern, Denial, Row};
 use super::load::block_on;
-use super::stand::{Idle, Proxy, Stand, TOKEN, free_address, text};
-use super::upstream::{KEY, Upstream};
+use super::stand::{IdleCase, Proxy, Testbed, TOKEN, free_address, path_string};
+use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
 use crate::lab::pki::Ca;
 use crate::lab::spawn::run;
@@ -32,143 +32,143 @@ use crate::lab::spawn::run;
 const ENVOY: usize = 0;
 const NOVA: usize = 1;
 
-const PATH: &str = "/v1/orders/";
-const KEPT: &str = "/large";
-const LOCKED: &str = "/v1/locked";
+const ORDERS_PATH: &str = "/v1/orders/";
+const LARGE_PATH: &str = "/large";
+const LOCKED_PATH: &str = "/v1/locked";
 
 /// The upstream's names and ports. Every name is the same host; which one is called says which rule is meant.
 struct Hosts {
-    plain: u16,
-    tls: u16,
+    plain_port: u16,
+    tls_port: u16,
 }
 
 impl Hosts {
-    fn plain(&self) -> String {
-        format!("plain.bench.test:{}", self.plain)
+    fn plain_host(&self) -> String {
+        format!("plain.bench.test:{}", self.plain_port)
     }
 
-    fn raw(&self) -> String {
-        format!("raw.bench.test:{}", self.plain)
+    fn raw_host(&self) -> String {
+        format!("raw.bench.test:{}", self.plain_port)
     }
 
-    fn secured(&self) -> String {
-        format!("tls.bench.test:{}", self.tls)
+    fn tls_host(&self) -> String {
+        format!("tls.bench.test:{}", self.tls_port)
     }
 
-    fn keyed(&self) -> String {
-        format!("key.bench.test:{}", self.tls)
+    fn credential_host(&self) -> String {
+        format!("key.bench.test:{}", self.tls_port)
     }
 
-    fn looked(&self) -> String {
-        format!("look.bench.test:{}", self.tls)
+    fn intercept_host(&self) -> String {
+        format!("look.bench.test:{}", self.tls_port)
     }
 }
 
 /// The ways out, and whom an app inside of TLS believes.
-struct Ways {
+struct Routes {
     dir: std::path::PathBuf,
     envoy_tcp: SocketAddr,
     relay: SocketAddr,
     hosts: Hosts,
-    by_web_ca: TlsConnector,
-    by_pod_ca: TlsConnector,
-    by_relayed_pod_ca: TlsConnector,
+    web_ca_connector: TlsConnector,
+    pod_ca_connector: TlsConnector,
+    relayed_pod_ca_connector: TlsConnector,
 }
 
 /// Starts upstream and proxies.
-pub(super) fn start(bins: &Path, envoy: &Path) -> anyhow::Result<Stand> {
-    let mut stand = Stand::new()?;
-    let dir = stand.dir().to_owned();
-    for folder in ["guests/pod-x", "guests/pod-y", "credentials"] {
-        fs::create_dir_all(dir.join(folder))?;
+pub(super) fn start(bins: &Path, envoy: &Path) -> anyhow::Result<Testbed> {
+    let mut testbed = Testbed::new()?;
+    let dir = testbed.dir().to_owned();
+    for subdir in ["guests/pod-x", "guests/pod-y", "credentials"] {
+        fs::create_dir_all(dir.join(subdir))?;
     }
     let (ca, web) = (Ca::new("bench CA", Some("spiffe://dev.invalid"))?, Ca::new("web CA", None)?);
     let identity = web.leaf(None, Some("*.bench.test"))?;
     fs::write(dir.join("web-ca.pem"), web.certificate())?;
     write_secret(&dir.join("web.pem"), &identity)?;
-    write_secret(&dir.join("credentials/key"), KEY)?;
+    write_secret(&dir.join("credentials/key"), BEARER_TOKEN)?;
     let mut upstream = Upstream::bind()?;
-    let hosts = Hosts { plain: upstream.addr()?.port(), tls: upstream.tls(&identity)?.port() };
+    let hosts = Hosts { plain_port: upstream.addr()?.port(), tls_port: upstream.listen_tls(&identity)?.port() };
     upstream.serve()?;
-    let dns = start_dns(&mut stand, bins)?;
+    let dns = start_dns(&mut testbed, bins)?;
     let envoy_tcp = free_address("127.0.0.1")?;
-    stand.versions.push(version(envoy)?);
-    envoy::start(&mut stand, envoy, &hosts, dns, envoy_tcp)?;
-    let relay = start_nova(&mut stand, bins, &ca, &hosts, dns)?;
-    let by_web_ca = trust::connector(web.certificate())?;
-    let by_pod_ca = trust::connector(&trust::of_guest(&guest(&dir, "pod-x"))?)?;
-    let by_relayed_pod_ca = trust::connector(&trust::of_guest(&guest(&dir, "pod-y"))?)?;
-    let ways = Ways { dir, envoy_tcp, relay, hosts, by_web_ca, by_pod_ca, by_relayed_pod_ca };
-    stand.cases = ways.cases()?;
-    stand.idle = ways.idle();
-    Ok(stand)
+    testbed.versions.push(version(envoy)?);
+    envoy::start(&mut testbed, envoy, &hosts, dns, envoy_tcp)?;
+    let relay = start_nova(&mut testbed, bins, &ca, &hosts, dns)?;
+    let web_ca_connector = trust::connector(web.certificate())?;
+    let pod_ca_connector = trust::connector(&trust::fetch_pod_ca(&guest_transport(&dir, "pod-x"))?)?;
+    let relayed_pod_ca_connector = trust::connector(&trust::fetch_pod_ca(&guest_transport(&dir, "pod-y"))?)?;
+    let routes = Routes { dir, envoy_tcp, relay, hosts, web_ca_connector, pod_ca_connector, relayed_pod_ca_connector };
+    testbed.cases = routes.cases()?;
+    testbed.idle = routes.idle_cases();
+    Ok(testbed)
 }
 
-fn start_dns(stand: &mut Stand, bins: &Path) -> anyhow::Result<SocketAddr> {
+fn start_dns(testbed: &mut Testbed, bins: &Path) -> anyhow::Result<SocketAddr> {
     let addr = free_address("127.0.0.1")?;
-    let mut argv = vec![text(&bins.join("nova-lab")), "dns".into(), "--listen".into(), addr.to_string()];
+    let mut argv = vec![path_string(&bins.join("nova-lab")), "dns".into(), "--listen".into(), addr.to_string()];
     for name in ["plain", "raw", "tls", "key", "look"] {
         argv.extend(["--record".into(), format!("{name}.bench.test=127.0.0.1")]);
     }
-    stand.start("dns", &argv)?;
+    testbed.start("dns", &argv)?;
     // It answers TCP as well.
-    stand.wait_for_port("dns", addr)?;
+    testbed.wait_for_port("dns", addr)?;
     Ok(addr)
 }
 
 /// Gives the proxy port of the guest behind the relay.
-fn start_nova(stand: &mut Stand, bins: &Path, ca: &Ca, hosts: &Hosts, dns: SocketAddr) -> anyhow::Result<SocketAddr> {
-    let dir = stand.dir().to_owned();
-    let more = format!(
+fn start_nova(testbed: &mut Testbed, bins: &Path, ca: &Ca, hosts: &Hosts, dns: SocketAddr) -> anyhow::Result<SocketAddr> {
+    let dir = testbed.dir().to_owned();
+    let extra_config = format!(
         "\n[resolver]\nservers = [\"{dns}\"]\n\n[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n\n[credentials]\ndir = \"{}\"\n",
         dir.join("credentials").display()
     );
-    let nova = stand.start_nova(bins, ca, (&endpoints(), &rules(hosts)), &more)?;
+    let nova = testbed.start_nova(bins, ca, (&endpoints(), &rules(hosts)), &extra_config)?;
     for pod in ["pod-x", "pod-y"] {
-        stand.wait_for_file(&dir.join("guests").join(pod).join("v.sock_15001"))?;
+        testbed.wait_for_file(&dir.join("guests").join(pod).join("v.sock_15001"))?;
     }
     let relay = free_address("127.0.0.1")?;
-    let relay_pids = stand.start_guest(bins, "pod-y", &json!({"proxy_port": relay.port(), "ingress": []}))?;
-    stand.proxies.push(Proxy { pids: vec![nova], relay_pids });
-    stand.wait_for_port("relay", relay)?;
-    let call = absolute(guest(&dir, "pod-x"), &hosts.plain(), "GET", "/v1/orders/42");
-    stand.wait_for("egress", || {
-        let status = block_on(async { Caller::connect(&call).await?.ask(&call.request).await })?;
+    let relay_pids = testbed.start_guest(bins, "pod-y", &json!({"proxy_port": relay.port(), "ingress": []}))?;
+    testbed.proxies.push(Proxy { pids: vec![nova], relay_pids });
+    testbed.wait_for_port("relay", relay)?;
+    let target = absolute_target(guest_transport(&dir, "pod-x"), &hosts.plain_host(), "GET", "/v1/orders/42");
+    testbed.wait_for("egress", || {
+        let status = block_on(async { Client::connect(&target).await?.round_trip(&target.request).await })?;
         ensure!(status == 200, "{status}");
         Ok(())
     })?;
     Ok(relay)
 }
 
-fn guest(dir: &Path, pod: &str) -> Link {
-    Link::Guest { socket: dir.join("guests").join(pod).join("v.sock_15001"), token: TOKEN }
+fn guest_transport(dir: &Path, pod: &str) -> Transport {
+    Transport::Guest { socket: dir.join("guests").join(pod).join("v.sock_15001"), token: TOKEN }
 }
 
 fn version(envoy: &Path) -> anyhow::Result<String> {
-    let told = String::from_utf8(run(Command::new(envoy).arg("--version"))?.stdout)?;
+    let output = String::from_utf8(run(Command::new(envoy).arg("--version"))?.stdout)?;
     // envoy  version: <commit>/<version>/<state>/<build>/<TLS library>
-    let version = told.trim().rsplit(' ').next().unwrap_or_default().split('/').skip(1).collect::<Vec<_>>().join(" ");
+    let version = output.trim().rsplit(' ').next().unwrap_or_default().split('/').skip(1).collect::<Vec<_>>().join(" ");
     Ok(format!("Envoy {version}"))
 }
 
 fn endpoints() -> String {
     let token = hex::encode(TOKEN);
-    let one = |id: &str, ip: &str, half_close: bool| {
+    let endpoint = |id: &str, ip: &str, half_close: bool| {
         format!(
             "  - workload_id: {id}\n    tenant: t\n    labels: {{ bench: caller }}\n    pod_uid: pod-{id}\n    generation: 1\n    \
              workload_ip: {ip}\n    backend: {{ hybrid: {{ file: v.sock, half_close: {half_close} }} }}\n    ports: []\n    \
              state: ready\n    boot_token: {token}\n    credentials: [key]\n    limits: {{ max_connections: 4000, lookups_per_second: 4000 }}\n"
         )
     };
-    format!("endpoints:\n{}{}", one("x", "127.0.1.11", true), one("y", "127.0.1.12", false))
+    format!("endpoints:\n{}{}", endpoint("x", "127.0.1.11", true), endpoint("y", "127.0.1.12", false))
 }
 
 fn rules(hosts: &Hosts) -> String {
-    let one = |id: &str, host: &str, more: &str| {
+    let rule = |id: &str, host: &str, suffix: &str| {
         let (name, port) = host.split_once(':').unwrap_or((host, "0"));
         format!(
             "  - id: {id}\n    tenant: t\n    from: {{ labels: {{ bench: caller }} }}\n    \
-             to: {{ external: {name}, port: {port}{more}\n"
+             to: {{ external: {name}, port: {port}{suffix}\n"
         )
     };
     let http = "    http: { methods: [GET], paths: [\"/v1/**\", /large] }\n";
@@ -176,162 +176,162 @@ fn rules(hosts: &Hosts) -> String {
     [
         "external_cas: [{ name: web-ca, pem_file: web-ca.pem }]\n".to_owned(),
         "credentials: [{ name: key, form: bearer, hosts: [key.bench.test], owner: bench }]\nrules:\n".to_owned(),
-        one("plain", &hosts.plain(), " }") + http + "    tls: none\n",
-        one("tls", &hosts.secured(), ca) + http,
-        one("key", &hosts.keyed(), ca) + http + "    credential: key\n",
-        one("look", &hosts.looked(), ca) + http + "    tls: intercept\n",
-        one("raw", &hosts.raw(), " }"),
+        rule("plain", &hosts.plain_host(), " }") + http + "    tls: none\n",
+        rule("tls", &hosts.tls_host(), ca) + http,
+        rule("key", &hosts.credential_host(), ca) + http + "    credential: key\n",
+        rule("look", &hosts.intercept_host(), ca) + http + "    tls: intercept\n",
+        rule("raw", &hosts.raw_host(), " }"),
     ]
     .concat()
 }
 
-impl Ways {
-    fn envoy(&self, socket: &str) -> Link {
-        Link::Unix(self.dir.join(socket))
+impl Routes {
+    fn envoy(&self, socket: &str) -> Transport {
+        Transport::Unix(self.dir.join(socket))
     }
 
-    fn nova(&self) -> Link {
-        guest(&self.dir, "pod-x")
+    fn nova(&self) -> Transport {
+        guest_transport(&self.dir, "pod-x")
     }
 
-    fn relay(&self) -> Link {
-        Link::Tcp(self.relay)
+    fn relay(&self) -> Transport {
+        Transport::Tcp(self.relay)
     }
 
     fn cases(&self) -> anyhow::Result<Vec<Case>> {
-        let Hosts { plain, .. } = self.hosts;
-        let keep = |id, title, callers, rows| Case { id, title, callers, pattern: Pattern::Keep, rows };
-        let proxied = |host: &str, path: &'static str, envoy: Link| {
+        let Hosts { plain_port: plain, .. } = self.hosts;
+        let keep_alive = |id, title, clients, rows| Case { id, title, clients, pattern: Pattern::KeepAlive, rows };
+        let proxied = |host: &str, path: &'static str, envoy: Transport| {
             vec![
-                requests("Envoy, Unix socket", ENVOY, envoy, host, path),
-                requests("nova, guest link", NOVA, self.nova(), host, path),
-                requests("nova, framed, through nova-relay", NOVA, self.relay(), host, path),
+                absolute_form_row("Envoy, Unix socket", ENVOY, envoy, host, path),
+                absolute_form_row("nova, guest link", NOVA, self.nova(), host, path),
+                absolute_form_row("nova, framed, through nova-relay", NOVA, self.relay(), host, path),
             ]
         };
-        let mut plainly = proxied(&self.hosts.plain(), "/v1/orders/42", self.envoy(envoy::OPEN));
-        plainly
-            .insert(1, requests("Envoy, TCP", ENVOY, Link::Tcp(self.envoy_tcp), &self.hosts.plain(), "/v1/orders/42"));
-        let secured = proxied(&self.hosts.secured(), "/v1/orders/42", self.envoy(envoy::SECURED));
-        let keyed = proxied(&self.hosts.keyed(), LOCKED, self.envoy(envoy::KEYED));
-        let tunnels = |path: &str, head: &str| self.tunnels(&format!("{head} {path} HTTP/1.1"));
-        let mut new_tunnels = tunnels("/v1/orders/42", "GET");
+        let mut plain_rows = proxied(&self.hosts.plain_host(), "/v1/orders/42", self.envoy(envoy::PLAIN_SOCKET));
+        plain_rows
+            .insert(1, absolute_form_row("Envoy, TCP", ENVOY, Transport::Tcp(self.envoy_tcp), &self.hosts.plain_host(), "/v1/orders/42"));
+        let tls_rows = proxied(&self.hosts.tls_host(), "/v1/orders/42", self.envoy(envoy::TLS_SOCKET));
+        let credential_rows = proxied(&self.hosts.credential_host(), LOCKED_PATH, self.envoy(envoy::CREDENTIAL_SOCKET));
+        let tunnel_rows = |path: &str, method: &str| self.tunnel_rows(&format!("{method} {path} HTTP/1.1"));
+        let mut new_tunnels = tunnel_rows("/v1/orders/42", "GET");
         let socks = Tunnel::Socks("raw.bench.test".into(), plain);
         let denied = Tunnel::Socks("other.bench.test".into(), plain);
         new_tunnels.insert(
             2,
-            self.tunnel("nova, SOCKS5, guest link", NOVA, self.nova(), (socks, denied), "GET /v1/orders/42 HTTP/1.1"),
+            self.tunnel_row("nova, SOCKS5, guest link", NOVA, self.nova(), (socks, denied), "GET /v1/orders/42 HTTP/1.1"),
         );
         for row in new_tunnels.iter_mut().filter(|row| row.proxy == NOVA) {
-            row.audited = Some("close");
+            row.audit_kind = Some("close");
         }
-        let of = |id, title, callers, pattern, rows| Case { id, title, callers, pattern, rows };
+        let case = |id, title, clients, pattern, rows| Case { id, title, clients, pattern, rows };
         Ok(vec![
-            keep("absolute-form", "absolute form, plaintext to the destination, keep-alive", 64, plainly),
-            keep("tls", "absolute form, TLS to the destination, keep-alive", 64, secured),
-            keep("credential", "the same with a credential put in", 64, keyed),
-            keep(
+            keep_alive("absolute-form", "absolute form, plaintext to the destination, keep-alive", 64, plain_rows),
+            keep_alive("tls", "absolute form, TLS to the destination, keep-alive", 64, tls_rows),
+            keep_alive("credential", "the same with a credential put in", 64, credential_rows),
+            keep_alive(
                 "intercepted",
                 "the app's own TLS answered, TLS to the destination, keep-alive",
                 64,
-                self.intercepted()?,
+                self.intercepted_rows()?,
             ),
-            of("new-tunnel", "new tunnel for each request", 64, Pattern::Once, new_tunnels),
-            keep("megabyte", "1 MiB answers in tunnels", 16, tunnels("/large", "GET")),
-            of("download", "512 MiB answers in one tunnel", 1, Pattern::Download, tunnels("/huge", "GET")),
-            of("upload", "upload in one tunnel", 1, Pattern::Upload, tunnels("/sink", "POST")),
+            case("new-tunnel", "new tunnel for each request", 64, Pattern::ConnectionPerRequest, new_tunnels),
+            keep_alive("megabyte", "1 MiB answers in tunnels", 16, tunnel_rows("/large", "GET")),
+            case("download", "512 MiB answers in one tunnel", 1, Pattern::Download, tunnel_rows("/huge", "GET")),
+            case("upload", "upload in one tunnel", 1, Pattern::Upload, tunnel_rows("/sink", "POST")),
         ])
     }
 
-    fn tunnels(&self, line: &str) -> Vec<Row> {
-        let to = |host: &str| Tunnel::Connect(format!("{host}.bench.test:{}", self.hosts.plain));
-        let row = |name, proxy, link| self.tunnel(name, proxy, link, (to("raw"), to("other")), line);
+    fn tunnel_rows(&self, request_line: &str) -> Vec<Row> {
+        let connect_to = |host: &str| Tunnel::Connect(format!("{host}.bench.test:{}", self.hosts.plain_port));
+        let row = |name, proxy, transport| self.tunnel_row(name, proxy, transport, (connect_to("raw"), connect_to("other")), request_line);
         vec![
-            row("Envoy, CONNECT, Unix socket", ENVOY, self.envoy(envoy::OPEN)),
+            row("Envoy, CONNECT, Unix socket", ENVOY, self.envoy(envoy::PLAIN_SOCKET)),
             row("nova, CONNECT, guest link", NOVA, self.nova()),
             row("nova, CONNECT, framed, through nova-relay", NOVA, self.relay()),
         ]
     }
 
-    fn tunnel(
+    fn tunnel_row(
         &self,
         name: &'static str,
         proxy: usize,
-        link: Link,
-        (granted, denied): (Tunnel, Tunnel),
-        line: &str,
+        transport: Transport,
+        (allowed, denied): (Tunnel, Tunnel),
+        request_line: &str,
     ) -> Row {
-        let request = format!("{line}\r\nhost: {}\r\ncontent-length: {}\r\n\r\n", self.hosts.raw(), u64::MAX >> 8);
-        let request = if line.starts_with("POST") { request } else { origin(line, &self.hosts.raw()) };
-        let relayed = proxy == NOVA && matches!(link, Link::Tcp(_));
-        let call = Call { link, tunnel: Some(granted), tls: None, request: request.into() };
-        let refused = vec![(Call { tunnel: Some(denied), ..call.clone() }, Refused::Unconnected)];
-        Row { name, proxy, relayed, call, refused, audited: None }
+        let request = format!("{request_line}\r\nhost: {}\r\ncontent-length: {}\r\n\r\n", self.hosts.raw_host(), u64::MAX >> 8);
+        let request = if request_line.starts_with("POST") { request } else { request_head(request_line, &self.hosts.raw_host()) };
+        let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
+        let target = Target { transport, tunnel: Some(allowed), tls: None, request: request.into() };
+        let denials = vec![(Target { tunnel: Some(denied), ..target.clone() }, Denial::ConnectFails)];
+        Row { name, proxy, relayed, target, denied: denials, audit_kind: None }
     }
 
     /// A peer that answers TLS in a tunnel is asked without the tunnel, which costs it nothing per request.
-    fn intercepted(&self) -> anyhow::Result<Vec<Row>> {
-        let host = self.hosts.looked();
+    fn intercepted_rows(&self) -> anyhow::Result<Vec<Row>> {
+        let host = self.hosts.intercept_host();
         let name = ServerName::try_from("look.bench.test")?;
-        let row = |row_name, proxy, link: Link, tls: &TlsConnector| {
+        let row = |row_name, proxy, transport: Transport, tls: &TlsConnector| {
             let tunnel = (proxy == NOVA).then(|| Tunnel::Connect(host.clone()));
-            let relayed = proxy == NOVA && matches!(link, Link::Tcp(_));
-            let request = |line: &str| origin(line, &host).into();
+            let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
+            let request = |request_line: &str| request_head(request_line, &host).into();
             let tls = Some((name.clone(), tls.clone()));
-            let call = Call { link, tunnel, tls, request: request("GET /v1/orders/42 HTTP/1.1") };
-            let refused = ["POST /v1/orders/42 HTTP/1.1", "GET /v2/orders/42 HTTP/1.1"]
-                .map(|line| (call.saying(&origin(line, &host)), Refused::Somehow));
-            let audited = (proxy == NOVA).then_some("request");
-            Row { name: row_name, proxy, relayed, call, refused: refused.into(), audited }
+            let target = Target { transport, tunnel, tls, request: request("GET /v1/orders/42 HTTP/1.1") };
+            let denials = ["POST /v1/orders/42 HTTP/1.1", "GET /v2/orders/42 HTTP/1.1"]
+                .map(|request_line| (target.with_request(&request_head(request_line, &host)), Denial::ForbiddenOrClosed));
+            let audit_kind = (proxy == NOVA).then_some("request");
+            Row { name: row_name, proxy, relayed, target, denied: denials.into(), audit_kind }
         };
         Ok(vec![
-            row("Envoy, TLS on a Unix socket", ENVOY, self.envoy(envoy::LOOKING), &self.by_web_ca),
-            row("nova, CONNECT, guest link", NOVA, self.nova(), &self.by_pod_ca),
-            row("nova, CONNECT, framed, through nova-relay", NOVA, self.relay(), &self.by_relayed_pod_ca),
+            row("Envoy, TLS on a Unix socket", ENVOY, self.envoy(envoy::INTERCEPT_SOCKET), &self.web_ca_connector),
+            row("nova, CONNECT, guest link", NOVA, self.nova(), &self.pod_ca_connector),
+            row("nova, CONNECT, framed, through nova-relay", NOVA, self.relay(), &self.relayed_pod_ca_connector),
         ])
     }
 
-    fn idle(&self) -> Vec<Idle> {
-        let host = self.hosts.plain();
-        let kept = |link| absolute(link, &host, "GET", "/v1/orders/42");
-        let tunnel = |link| Call {
-            link,
-            tunnel: Some(Tunnel::Connect(self.hosts.raw())),
+    fn idle_cases(&self) -> Vec<IdleCase> {
+        let host = self.hosts.plain_host();
+        let persistent = |transport| absolute_target(transport, &host, "GET", "/v1/orders/42");
+        let tunnel = |transport| Target {
+            transport,
+            tunnel: Some(Tunnel::Connect(self.hosts.raw_host())),
             tls: None,
-            request: origin("GET /v1/orders/42 HTTP/1.1", &self.hosts.raw()).into(),
+            request: request_head("GET /v1/orders/42 HTTP/1.1", &self.hosts.raw_host()).into(),
         };
         vec![
-            Idle { name: "Envoy, connection to the proxy", proxy: ENVOY, call: kept(self.envoy(envoy::OPEN)) },
-            Idle { name: "nova, connection to the proxy", proxy: NOVA, call: kept(self.nova()) },
-            Idle { name: "Envoy, CONNECT tunnel", proxy: ENVOY, call: tunnel(self.envoy(envoy::OPEN)) },
-            Idle { name: "nova, CONNECT tunnel", proxy: NOVA, call: tunnel(self.nova()) },
+            IdleCase { name: "Envoy, connection to the proxy", proxy: ENVOY, target: persistent(self.envoy(envoy::PLAIN_SOCKET)) },
+            IdleCase { name: "nova, connection to the proxy", proxy: NOVA, target: persistent(self.nova()) },
+            IdleCase { name: "Envoy, CONNECT tunnel", proxy: ENVOY, target: tunnel(self.envoy(envoy::PLAIN_SOCKET)) },
+            IdleCase { name: "nova, CONNECT tunnel", proxy: NOVA, target: tunnel(self.nova()) },
         ]
     }
 }
 
 /// Requests in absolute form.
-fn requests(name: &'static str, proxy: usize, link: Link, host: &str, path: &'static str) -> Row {
-    let relayed = proxy == NOVA && matches!(link, Link::Tcp(_));
-    let call = absolute(link, host, "GET", path);
+fn absolute_form_row(name: &'static str, proxy: usize, transport: Transport, host: &str, path: &'static str) -> Row {
+    let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
+    let target = absolute_target(transport, host, "GET", path);
     let (_, port) = host.split_once(':').unwrap_or_default();
-    let refused = vec![
-        (absolute(call.link.clone(), host, "POST", path), Refused::Somehow),
-        (absolute(call.link.clone(), host, "GET", "/v2/orders/42"), Refused::Somehow),
-        (absolute(call.link.clone(), &format!("other.bench.test:{port}"), "GET", path), Refused::Somehow),
+    let denials = vec![
+        (absolute_target(target.transport.clone(), host, "POST", path), Denial::ForbiddenOrClosed),
+        (absolute_target(target.transport.clone(), host, "GET", "/v2/orders/42"), Denial::ForbiddenOrClosed),
+        (absolute_target(target.transport.clone(), &format!("other.bench.test:{port}"), "GET", path), Denial::ForbiddenOrClosed),
     ];
-    Row { name, proxy, relayed, call, refused, audited: (proxy == NOVA).then_some("request") }
+    Row { name, proxy, relayed, target, denied: denials, audit_kind: (proxy == NOVA).then_some("request") }
 }
 
-fn absolute(link: Link, host: &str, method: &str, path: &str) -> Call {
-    let request = origin(&format!("{method} http://{host}{path} HTTP/1.1"), host);
-    Call { link, tunnel: None, tls: None, request: request.into() }
+fn absolute_target(transport: Transport, host: &str, method: &str, path: &str) -> Target {
+    let request = request_head(&format!("{method} http://{host}{path} HTTP/1.1"), host);
+    Target { transport, tunnel: None, tls: None, request: request.into() }
 }
 
-fn origin(line: &str, host: &str) -> String {
-    format!("{line}\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n\r\n")
+fn request_head(request_line: &str, host: &str) -> String {
+    format!("{request_line}\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n\r\n")
 }
 
 /// Said of the whole section.
-pub(super) const ABOUT: &str = "\
+pub(super) const DESCRIPTION: &str = "\
 64 callers (16 for 1 MiB answers, one for long streams); callers, proxy and destination share the same cores, so what comes \
 per second is context and CPU per request, tunnel or MiB is the figure. Every proxy has two threads, asks the same DNS server, \
 was seen to serve what its rules name, and to refuse another method, path, host and tunnel. TLS is 1.3 with P-256.

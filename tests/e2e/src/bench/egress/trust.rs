@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nova_proto::hello::Kind;
+use nova_proto::hello::HelloKind;
 use rustls::client::Resumption;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
@@ -10,13 +10,13 @@ use rustls_pki_types::pem::PemObject;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
-use crate::bench::call::Link;
+use crate::bench::call::Transport;
 use crate::bench::load::block_on;
 
 /// The CA of a pod, as the supervisor tells it to the guest.
-pub(super) fn of_guest(link: &Link) -> anyhow::Result<String> {
+pub(super) fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
     block_on(async {
-        let mut stream = link.open(Kind::Trust).await?;
+        let mut stream = transport.open(HelloKind::Trust).await?;
         let mut pem = vec![0; usize::try_from(stream.read_u32().await?)?];
         stream.read_exact(&mut pem).await?;
         Ok(String::from_utf8(pem)?)

@@ -18,26 +18,26 @@ pub(super) const CALLEE_BEHIND_RELAY: &str = "service-b.t.nova";
 pub(super) const CALLEE_ON_NODE: &str = "service-c.t.nova";
 
 /// The certificates of a run.
-pub(super) struct Callers {
+pub(super) struct ClientIdentities {
     /// The CA of both proxies.
     pub(super) ca: Ca,
     /// May call.
-    pub(super) x: TlsConnector,
+    pub(super) allowed: TlsConnector,
     /// Known, and no rule lets it call.
-    pub(super) y: TlsConnector,
+    pub(super) denied: TlsConnector,
     /// Says that it is x, with another CA.
-    pub(super) stranger: TlsConnector,
+    pub(super) untrusted: TlsConnector,
 }
 
-impl Callers {
+impl ClientIdentities {
     pub(super) fn new() -> anyhow::Result<Self> {
         let ca = Ca::new("bench CA", Some("spiffe://dev.invalid"))?;
-        let strange = Ca::new("stranger CA", Some("spiffe://dev.invalid"))?;
+        let untrusted_ca = Ca::new("stranger CA", Some("spiffe://dev.invalid"))?;
         let (x, y) = ("spiffe://dev.invalid/t/t/w/x", "spiffe://dev.invalid/t/t/w/y");
         Ok(Self {
-            x: connector(&ca, &ca.leaf_named("client-x", Some(x), None)?)?,
-            y: connector(&ca, &ca.leaf_named("client-y", Some(y), None)?)?,
-            stranger: connector(&ca, &strange.leaf_named("client-x", Some(x), None)?)?,
+            allowed: connector(&ca, &ca.leaf_named("client-x", Some(x), None)?)?,
+            denied: connector(&ca, &ca.leaf_named("client-y", Some(y), None)?)?,
+            untrusted: connector(&ca, &untrusted_ca.leaf_named("client-x", Some(x), None)?)?,
             ca,
         })
     }

@@ -18,10 +18,10 @@ use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio_rustls::TlsConnector;
 
-use self::callers::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, Callers};
-use super::call::{Call, Link};
-use super::case::{Case, Pattern, Refused, Row};
-use super::stand::{Idle, Proxy, Stand, TOKEN, WORKERS, first_line, free_address, text};
+use self::callers::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, ClientIdentities};
+use super::call::{Target, Transport};
+use super::case::{Case, Pattern, Denial, Row};
+use super::stand::{IdleCase, Proxy, Testbed, TOKEN, WORKERS, first_line, free_address, path_string};
 use super::upstream::Upstream;
 use crate::lab::files::write_secret;
 use crate::lab::spawn::run;
@@ -30,37 +30,37 @@ const HAPROXY: usize = 0;
 const NOVA: usize = 1;
 
 /// What a case asks for.
-struct Plan {
+struct CaseSpec {
     id: &'static str,
     title: &'static str,
-    callers: usize,
+    clients: usize,
     pattern: Pattern,
     path: &'static str,
     headers: &'static str,
 }
 
-const PLANS: [Plan; 3] = [
-    Plan {
+const CASES: [CaseSpec; 3] = [
+    CaseSpec {
         id: "keep-alive",
         title: "keep-alive",
-        callers: 64,
-        pattern: Pattern::Keep,
+        clients: 64,
+        pattern: Pattern::KeepAlive,
         path: "/v1/orders/42",
         headers: "",
     },
-    Plan {
+    CaseSpec {
         id: "new-connection",
         title: "new connection per request",
-        callers: 64,
-        pattern: Pattern::Once,
+        clients: 64,
+        pattern: Pattern::ConnectionPerRequest,
         path: "/v1/orders/42",
         headers: "connection: close\r\n",
     },
-    Plan { id: "megabyte", title: "1 MiB answers", callers: 16, pattern: Pattern::Keep, path: "/large", headers: "" },
+    CaseSpec { id: "megabyte", title: "1 MiB answers", clients: 16, pattern: Pattern::KeepAlive, path: "/large", headers: "" },
 ];
 
 /// One way in.
-struct Way {
+struct Route {
     name: &'static str,
     proxy: usize,
     relayed: bool,
@@ -69,33 +69,33 @@ struct Way {
 }
 
 /// Starts upstream and proxies.
-pub(super) fn start(bins: &Path) -> anyhow::Result<Stand> {
-    let callers = Callers::new()?;
-    let mut stand = Stand::new()?;
-    let path = stand.dir().to_owned();
-    for folder in ["guests/pod-x", "guests/pod-y", "guests/pod-a", "guests/pod-b", "sockets/pod-c"] {
-        fs::create_dir_all(path.join(folder))?;
+pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
+    let clients = ClientIdentities::new()?;
+    let mut testbed = Testbed::new()?;
+    let path = testbed.dir().to_owned();
+    for dir in ["guests/pod-x", "guests/pod-y", "guests/pod-a", "guests/pod-b", "sockets/pod-c"] {
+        fs::create_dir_all(path.join(dir))?;
     }
     let unix = path.join("sockets/pod-c/app.sock");
     let mut upstream = Upstream::bind()?;
-    upstream.unix(&unix)?;
-    upstream.hybrid(&path.join("guests/pod-a/v.sock"))?;
+    upstream.listen_unix(&unix)?;
+    upstream.listen_hybrid(&path.join("guests/pod-a/v.sock"))?;
     let app = upstream.addr()?;
     upstream.serve()?;
-    let (over_unix, over_tcp) = start_haproxy(&mut stand, &callers, &unix, app)?;
+    let (unix_frontend, tcp_frontend) = start_haproxy(&mut testbed, &clients, &unix, app)?;
     let relay = json!({"proxy_port": free_address("127.0.0.1")?.port(), "ingress": [{"tcp": app.port()}]});
-    let relay_pids = stand.start_guest(bins, "pod-b", &relay)?;
+    let relay_pids = testbed.start_guest(bins, "pod-b", &relay)?;
     let (direct, relayed) = (free_address("127.0.1.21")?, free_address("127.0.1.31")?);
     let on_node = free_address("127.0.1.41")?;
     let endpoints = endpoints(direct, relayed, app.port()) + &endpoint_on_node(on_node);
-    let nova = stand.start_nova(bins, &callers.ca, (&endpoints, RULES), SOCKETS)?;
-    stand.proxies.push(Proxy { pids: vec![nova], relay_pids });
-    let ways = [
-        Way { name: "HAProxy, Unix socket", proxy: HAPROXY, relayed: false, addr: over_unix, callee: CALLEE },
-        Way { name: "HAProxy, TCP", proxy: HAPROXY, relayed: false, addr: over_tcp, callee: CALLEE },
-        Way { name: "nova, Unix socket", proxy: NOVA, relayed: false, addr: on_node, callee: CALLEE_ON_NODE },
-        Way { name: "nova, guest link", proxy: NOVA, relayed: false, addr: direct, callee: CALLEE },
-        Way {
+    let nova = testbed.start_nova(bins, &clients.ca, (&endpoints, RULES), SOCKETS_CONFIG)?;
+    testbed.proxies.push(Proxy { pids: vec![nova], relay_pids });
+    let routes = [
+        Route { name: "HAProxy, Unix socket", proxy: HAPROXY, relayed: false, addr: unix_frontend, callee: CALLEE },
+        Route { name: "HAProxy, TCP", proxy: HAPROXY, relayed: false, addr: tcp_frontend, callee: CALLEE },
+        Route { name: "nova, Unix socket", proxy: NOVA, relayed: false, addr: on_node, callee: CALLEE_ON_NODE },
+        Route { name: "nova, guest link", proxy: NOVA, relayed: false, addr: direct, callee: CALLEE },
+        Route {
             name: "nova, framed, through nova-relay",
             proxy: NOVA,
             relayed: true,
@@ -103,57 +103,57 @@ pub(super) fn start(bins: &Path) -> anyhow::Result<Stand> {
             callee: CALLEE_BEHIND_RELAY,
         },
     ];
-    for way in &ways {
-        stand.wait_for_port(way.name, way.addr)?;
+    for route in &routes {
+        testbed.wait_for_port(route.name, route.addr)?;
     }
-    stand.cases = PLANS.iter().map(|plan| case(plan, &ways, &callers)).collect::<anyhow::Result<_>>()?;
-    stand.idle = [&ways[0], &ways[3]]
+    testbed.cases = CASES.iter().map(|spec| build_case(spec, &routes, &clients)).collect::<anyhow::Result<_>>()?;
+    testbed.idle = [&routes[0], &routes[3]]
         .into_iter()
-        .map(|way| Ok(Idle { name: way.name, proxy: way.proxy, call: call(&PLANS[0], way, &callers.x)? }))
+        .map(|route| Ok(IdleCase { name: route.name, proxy: route.proxy, target: build_target(&CASES[0], route, &clients.allowed)? }))
         .collect::<anyhow::Result<_>>()?;
-    Ok(stand)
+    Ok(testbed)
 }
 
-fn case(plan: &Plan, ways: &[Way], callers: &Callers) -> anyhow::Result<Case> {
-    let rows = ways.iter().map(|way| {
-        let refused = vec![
-            (call(plan, way, &callers.y)?, Refused::Somehow),
-            (call(plan, way, &callers.stranger)?, Refused::Unconnected),
+fn build_case(spec: &CaseSpec, routes: &[Route], clients: &ClientIdentities) -> anyhow::Result<Case> {
+    let rows = routes.iter().map(|route| {
+        let denied = vec![
+            (build_target(spec, route, &clients.denied)?, Denial::ForbiddenOrClosed),
+            (build_target(spec, route, &clients.untrusted)?, Denial::ConnectFails),
         ];
-        let audited = (way.proxy == NOVA).then_some("request");
-        let call = call(plan, way, &callers.x)?;
-        Ok(Row { name: way.name, proxy: way.proxy, relayed: way.relayed, call, refused, audited })
+        let audit_kind = (route.proxy == NOVA).then_some("request");
+        let target = build_target(spec, route, &clients.allowed)?;
+        Ok(Row { name: route.name, proxy: route.proxy, relayed: route.relayed, target, denied, audit_kind })
     });
     let rows = rows.collect::<anyhow::Result<_>>()?;
-    Ok(Case { id: plan.id, title: plan.title, callers: plan.callers, pattern: plan.pattern, rows })
+    Ok(Case { id: spec.id, title: spec.title, clients: spec.clients, pattern: spec.pattern, rows })
 }
 
-fn call(plan: &Plan, way: &Way, connector: &TlsConnector) -> anyhow::Result<Call> {
-    let Plan { path, headers, .. } = plan;
-    let host = way.callee;
+fn build_target(spec: &CaseSpec, route: &Route, connector: &TlsConnector) -> anyhow::Result<Target> {
+    let CaseSpec { path, headers, .. } = spec;
+    let host = route.callee;
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n{headers}\r\n");
     let tls = Some((ServerName::try_from(host)?, connector.clone()));
-    Ok(Call { link: Link::Tcp(way.addr), tunnel: None, tls, request: request.into() })
+    Ok(Target { transport: Transport::Tcp(route.addr), tunnel: None, tls, request: request.into() })
 }
 
 fn start_haproxy(
-    stand: &mut Stand,
-    callers: &Callers,
+    testbed: &mut Testbed,
+    clients: &ClientIdentities,
     unix: &Path,
     app: SocketAddr,
 ) -> anyhow::Result<(SocketAddr, SocketAddr)> {
-    let dir = stand.dir().to_owned();
-    fs::write(dir.join("ca.pem"), callers.ca.certificate())?;
-    write_secret(&dir.join("server.pem"), &callers.ca.leaf_named(CALLEE, None, Some(CALLEE))?)?;
-    let (over_unix, over_tcp) = (free_address("127.0.0.1")?, free_address("127.0.0.1")?);
+    let dir = testbed.dir().to_owned();
+    fs::write(dir.join("ca.pem"), clients.ca.certificate())?;
+    write_secret(&dir.join("server.pem"), &clients.ca.leaf_named(CALLEE, None, Some(CALLEE))?)?;
+    let (unix_frontend, tcp_frontend) = (free_address("127.0.0.1")?, free_address("127.0.0.1")?);
     let mut config = format!(
         "global\n  nbthread {WORKERS}\n  maxconn 4000\n  ssl-default-bind-options ssl-min-ver TLSv1.3 no-tls-tickets\n  \
          tune.ssl.cachesize 0\ndefaults\n  mode http\n  timeout client 60s\n  timeout server 60s\n  \
          timeout connect 5s\n  http-reuse always\n"
     );
     for (name, listen, server) in
-        [("unix", over_unix, format!("unix@{}", unix.display())), ("tcp", over_tcp, app.to_string())]
+        [("unix", unix_frontend, format!("unix@{}", unix.display())), ("tcp", tcp_frontend, app.to_string())]
     {
         config.push_str(&format!(
             "frontend in_{name}\n  bind {listen} ssl crt {0}/server.pem ca-file {0}/ca.pem verify required alpn \
@@ -164,10 +164,10 @@ fn start_haproxy(
     }
     let file = dir.join("haproxy.cfg");
     fs::write(&file, config)?;
-    stand.versions.push(first_line(&run(Command::new("haproxy").arg("-v"))?.stdout));
-    let pid = stand.start("haproxy", &["haproxy".into(), "-db".into(), "-f".into(), text(&file)])?;
-    stand.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
-    Ok((over_unix, over_tcp))
+    testbed.versions.push(first_line(&run(Command::new("haproxy").arg("-v"))?.stdout));
+    let pid = testbed.start("haproxy", &["haproxy".into(), "-db".into(), "-f".into(), path_string(&file)])?;
+    testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
+    Ok((unix_frontend, tcp_frontend))
 }
 
 const RULES: &str = "rules:
@@ -189,7 +189,7 @@ const RULES: &str = "rules:
 ";
 
 /// The bench has no carrier: its folder is on a disk.
-const SOCKETS: &str = "
+const SOCKETS_CONFIG: &str = "
 [sockets]
 root = \"sockets\"
 any_file_system = true
@@ -230,7 +230,7 @@ fn endpoint_on_node(addr: SocketAddr) -> String {
 }
 
 /// Said of the whole section.
-pub(super) const ABOUT: &str = "\
+pub(super) const DESCRIPTION: &str = "\
 64 callers (16 for 1 MiB answers) with TLS 1.3 and P-256 client certificates, no resumption; callers, proxy and app share \
 the same cores, so requests/s are context and CPU per request is the figure. Every proxy has two threads, was seen to serve \
 the caller that its rule names, and to refuse another caller and a certificate of another CA.
